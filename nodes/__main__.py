@@ -1,6 +1,7 @@
 """`python -m nodes serve` runs one node until SIGTERM. `python -m nodes check` tests whether that node is serving.
+`python -m nodes recover` rebuilds the cluster from a stopped node (docs/how-to/lost-majority.md).
 
-Both read `--config FILE`, or else the environment. `check` contacts the node at its address in [nodes] and prints one
+All read `--config FILE`, or else the environment. `check` contacts the node at its address in [nodes] and prints one
 line. It exits with 0 if the node is part of a bootstrapped cluster, and with 1 otherwise.
 """
 
@@ -12,7 +13,9 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from nodes import compiled
 from nodes.runtime.config import Config, ConfigError, from_environment, load
@@ -28,11 +31,17 @@ def main() -> int:
     for name, summary in (
         ("serve", "run one node in the foreground"),
         ("check", "ask a running node whether it serves"),
+        ("recover", "rebuild the cluster from this stopped node, after a majority is lost for good"),
     ):
         command = commands.add_parser(name, help=summary)
         command.add_argument("--config", type=Path, help="the node's config.toml (default: the environment)")
     commands.choices["serve"].add_argument("--pid-file", type=Path, help="write the process id to this file")
+    recovery = commands.choices["recover"]
+    recovery.add_argument("--yes", action="store_true", help="do not ask")
+    recovery.add_argument("--skip-values", type=int, default=10_000, help="how many values each sequence skips")
     arguments = parser.parse_args()
+    if arguments.command == "recover" and arguments.skip_values < 0:
+        parser.error("--skip-values must not be negative")
     try:
         config = load(arguments.config) if arguments.config else from_environment(os.environ)
     except ConfigError as error:
@@ -40,6 +49,8 @@ def main() -> int:
         return 2
     if arguments.command == "check":
         return check(config)
+    if arguments.command == "recover":
+        return recover(config, not arguments.yes, arguments.skip_values)
     with pid_file_written(arguments.pid_file) if arguments.pid_file else nullcontext():
         return serve(config)
 
@@ -80,17 +91,28 @@ def _use_batch_scheduling() -> None:
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
-def check(config: Config) -> int:
-    """Asks the node for its status. This runs every few seconds, so it avoids importing the node's own modules."""
+def status_at(config: Config, address: tuple[str, int]) -> dict[str, Any]:
     from txstore.client import Cluster
-    from txstore.errors import StoreError
     from txstore.protocol.credentials import CLIENT, FILES
 
-    host, port = config.nodes.get(config.node, config.advertise)
+    host, port = address
     secret = config.secrets / FILES[CLIENT]
+    with Cluster.connect(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", secret=secret) as cluster:
+        return cluster.status(wide=False, timeout=CHECK_S)
+
+
+def recover(config: Config, asks: bool, skipped_values: int) -> int:
+    from nodes.recovery.command import Recovery
+
+    return Recovery(config, partial(status_at, config), asks, skipped_values).run()
+
+
+def check(config: Config) -> int:
+    """Asks the node for its status. This runs every few seconds, so it avoids importing the node's own modules."""
+    from txstore.errors import StoreError
+
     try:
-        with Cluster.connect(f"[{host}]:{port}" if ":" in host else f"{host}:{port}", secret=secret) as cluster:
-            status = cluster.status(wide=False, timeout=CHECK_S)
+        status = status_at(config, config.nodes.get(config.node, config.advertise))
     except (StoreError, OSError, ValueError) as error:
         print(f"n{config.node} does not serve: {error}")
         return 1

@@ -53,6 +53,14 @@ class SegmentBoundaries(msgspec.Struct, array_like=True, frozen=True, tag=194):
     boundaries: list[SegmentBoundary]
 
 
+class RecoveryPoint(msgspec.Struct, array_like=True, frozen=True, tag=198):
+    """This journal record says that the node's logs are chosen up to `slots` (by group), and that these entries contain
+    every commit at or below `ts`. It replaces earlier ones."""
+
+    ts: int = 0
+    slots: dict[str, int] = {}
+
+
 class LogReset(msgspec.Struct, array_like=True, frozen=True, tag=195):
     """This journal record starts a rewrite of a group's log. The group's earlier records are void, and may be
     incomplete because their segments were deleted."""
@@ -279,7 +287,10 @@ NodeMessage = (
     | bootstrap.Message
     | NodeRpc
 )
-Record = raft.Record | paxos.Record | bootstrap.Record | SegmentBoundaries | LogReset | ReplicaRemoved | FormatMarker
+Record = (
+    raft.Record | paxos.Record | bootstrap.Record | SegmentBoundaries | LogReset | ReplicaRemoved | FormatMarker
+    | RecoveryPoint
+)  # fmt: skip
 
 LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing.get_args(paxos.Message))
 TAKE_OVERS: frozenset[type] = frozenset((raft.TimeoutNow, paxos.TakeOver))  # "lead in my place"

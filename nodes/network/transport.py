@@ -39,7 +39,7 @@ from txstore.protocol.handshake import (
     decode_close_reason,
     encode_removed,
 )
-from txstore.protocol.ids import node_name
+from txstore.protocol.ids import is_rebuilt_from, node_name
 
 __all__ = ["Connection", "ConnectionLimits", "Transport"]
 
@@ -85,6 +85,7 @@ class Transport(ConnectionOwner):
         self.incarnations: dict[int, bytes] = {}  # from each peer's newest connection
         self.removed: set[int] = set()
         self.on_removed: Callable[[], None] = lambda: None
+        self.on_rebuilt: Callable[[], None] = lambda: None  # a peer's cluster was rebuilt from this node's
         self.sent_bytes = self.received_bytes = 0
         self._node, self._listen = node, listen
         self.other_versions: dict[int, FieldCounts] = {}  # the capabilities of each peer where it differs from ours
@@ -210,6 +211,8 @@ class Transport(ConnectionOwner):
 
     def check_node(self, connection: Connection, peer: Introduction) -> None:
         name, cluster = node_name(peer.node), self._cluster_id()
+        if is_rebuilt_from(peer.cluster, cluster):
+            self.on_rebuilt()
         if peer.cluster and cluster and peer.cluster != cluster:
             raise AuthenticationFailed("the other end belongs to another cluster")
         if connection.dialled_node and peer.node != connection.dialled_node:

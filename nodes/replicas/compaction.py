@@ -190,7 +190,7 @@ class Compaction:
             return []
         self._is_written = True
         found = [*self._node_records(), _record_of(self._after(self._releasing))]
-        found += self.driver.placement.records()
+        found += self.driver.placement.records() + self.driver.recovery_points.records()
         for code, group in self.driver.groups.items():
             is_rewritten = self._pins(group, self._releasing)
             records: list[Any] = group.log.state_records(entries=is_rewritten)

@@ -41,6 +41,7 @@ from nodes.core.replicated_log import (
 )
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import is_spill
+from nodes.core.txn.messages import ClosedTimestampResponse
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.core.work import CorruptionDetected, Work, WorkCallback
 from nodes.environment import Environment, JournalWriter, Network
@@ -77,6 +78,7 @@ from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import LeaderRebalancer
+from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.replicas.router import Router, initial_placement
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
 from nodes.sql.schema import Fragment
@@ -526,12 +528,11 @@ class Driver:
         self.constants = constants or Constants()
         self.rng = env.rng
         self.now = self.followers_apply_at = 0  # ticks; followers pause after a large entry
-        self.env, self.journal, self.network, self.log = env, journal, network, log
+        self.env, self.journal, self.stores, self.network, self.log = env, journal, stores, network, log
         initial_members = initial_placement(len(cluster_identity.incarnations), self.shards, self.replicas)
         self.coordinators = sum(name[0] == "c" for name in initial_members)
         self.router = Router(initial_members)
         self.placement = Placement(self, initial_members, cluster_identity.incarnations)
-        self.stores = stores
         self.loader, self._timing = ReplicaLoader(self), timing or timing_for(self.constants.election_timeout_ms)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us)
@@ -553,6 +554,7 @@ class Driver:
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
+        self.recovery_points = RecoveryPoints(self, initial_members)
         self.compaction = Compaction(self, node_records, list(boundaries))
 
     @property
@@ -727,6 +729,7 @@ class Driver:
             self._ask_oracle(request)
         self.gateway.tick()
         self.placement.tick()
+        self.recovery_points.tick()
         self.compaction.tick()
         self.loader.tick()
         self.wake()
@@ -784,6 +787,8 @@ class Driver:
 
     def _deliver(self, sender: int, code: int, message: Any) -> None:
         if code == GATEWAY_CODE:
+            if type(message) is ClosedTimestampResponse:
+                self.recovery_points.on_closed(message)
             if type(message) is TimestampResponse:
                 self.timestamps.on_response(message)
             else:

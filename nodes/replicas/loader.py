@@ -50,7 +50,7 @@ class ReplicaLoader:
     def _build(self, name: str, records: list[Any], damage: str) -> None:
         store = self.driver.stores.open(name)
         if name == SYSTEM_SHARD:
-            _create_system_tables(store)
+            create_system_tables(store)
         store.sync()
         self.driver.add_replica(name, store, records, damage)
 
@@ -85,7 +85,7 @@ class ReplicaLoader:
         driver.in_thread(lambda: driver.stores.quarantine(name), done)
 
 
-def _create_system_tables(store: Store) -> None:
+def create_system_tables(store: Store) -> None:
     engine = cast(Engine, store)
     if engine.table(SYSTEM_TABLE.id) is None:
         engine.begin()

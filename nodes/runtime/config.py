@@ -48,6 +48,7 @@ VARIABLES = {
     "engine": "TXSTORE_ENGINE",
     "nodes": "TXSTORE_NODES_AT",
 }
+REBUILT, INSTALLING = "rebuilt", "installing"  # the folders of an unfinished recovery (nodes/recovery/files.py)
 ADVERTISE = "TXSTORE_ADVERTISE"
 METRICS = "TXSTORE_METRICS"
 # This enforces the length limits of DNS, because resolving a longer name raises an unexpected exception.

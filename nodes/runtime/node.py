@@ -40,6 +40,7 @@ from nodes.messages import (
     CAPABILITIES,
     NODE_CODE,
     FormatMarker,
+    RecoveryPoint,
     SegmentBoundaries,
     SegmentBoundary,
     encode_record,
@@ -59,7 +60,7 @@ from nodes.reports.fan_out import FanOut
 from nodes.reports.metrics import NodeMetrics
 from nodes.resources import GcTrigger, enable_gc
 from nodes.runtime.clients import ClientHandler
-from nodes.runtime.config import Config, ConfigError
+from nodes.runtime.config import INSTALLING, REBUILT, Config, ConfigError
 from nodes.runtime.system import SystemEnvironment
 from nodes.runtime.ticker import Ticker
 from nodes.storage.journal import Journal
@@ -76,6 +77,10 @@ from txstore.version import VERSION
 HAND_OVER_S = 1.0
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that no longer belongs to its cluster
 REMOVED = "was removed from its cluster: it exits, and its data is no longer needed"
+SHUT_OUT = (
+    "is shut out, because its cluster was rebuilt from another node with `recover`. Its data may have transactions "
+    "that were lost then. To use this host again, let it join with an empty data directory"
+)
 TOO_OLD = UnknownMember(f"this cluster writes the formats of txstore {VERSION}: upgrade this node")
 DATA_TOO_OLD = (
     "the data has the format of txstore 0.2.0, which this version cannot open: start the version of txstore that "
@@ -108,6 +113,8 @@ class Node:
             on_failure=self._journal_failed,
             segment_bytes=config.constants.segment_bytes,
         )
+        if (config.data / REBUILT).exists() or (config.data / INSTALLING).exists():
+            raise ConfigError("its recovery was interrupted: run `recover` again, which finishes it")
         self._reserve = DiskReserve(config.data)
         self._stores = SqliteStores(config.data / "engines", open_store)
         self._fan_out = FanOut(self, lambda: self.driver, self._loop.time)
@@ -127,6 +134,7 @@ class Node:
         await started  # incarnation and boot must be durable before any peer sees them
         self._transport = self._make_transport()
         self._transport.on_removed = self._on_removed
+        self._transport.on_rebuilt = self._on_rebuilt
         self._metrics = NodeMetrics(self.node_id, self._boot, self._journal, self._transport, self._env.workers)
         await self._transport.start()
         if self.config.metrics is not None:
@@ -165,6 +173,7 @@ class Node:
             self._check_topology(identity)
         self._boot: int = local[BootCount].count
         self._incarnation: bytes = local[Incarnation].incarnation
+        self._recovery_point: RecoveryPoint = local.get(RecoveryPoint, RecoveryPoint())
         self._boundaries: list[SegmentBoundary] = (
             local[SegmentBoundaries].boundaries if SegmentBoundaries in local else []
         )
@@ -238,6 +247,7 @@ class Node:
             node_records=lambda: self._node_records(identity),
             boundaries=self._boundaries,
         )
+        self.driver.recovery_points.start(self._recovery_point)
         log.info("n%d takes part in cluster %s (boot %d)", self.config.node, identity.cluster_id.hex(), self._boot)
 
     def _node_records(self, identity: ClusterIdentity) -> list[bytes]:
@@ -272,6 +282,13 @@ class Node:
         self.config.removed_file.touch()
         log.critical("n%d %s", self.node_id, REMOVED)
         self._loop.call_later(TICK_MS / 1000, self._end, EXIT_NOT_A_MEMBER)
+
+    def _on_rebuilt(self) -> None:
+        if not self._ended.done():
+            log.critical("n%d %s", self.node_id, SHUT_OUT)
+            self._end(EXIT_NOT_A_MEMBER)
+            with suppress(OSError):  # without the mark, it finds out again after its next start
+                self.config.removed_file.write_text(SHUT_OUT)
 
     def members(self) -> dict[str, Members]:
         """Returns the members of every group, as far as this node knows."""
@@ -380,6 +397,7 @@ class Node:
             "version": VERSION,
             "upgraded": True,
             "boot": self._boot,
+            "recovery_point": self.driver.recovery_points.durable_ts if self.driver else 0,
             "ready": self.driver is not None and self.driver.is_ready,
             "waiting": self._pending_joins(),
             "leaving": [list(pair) for pair in self._peers.membership.leaving.items()],
@@ -437,7 +455,7 @@ def open_store(group: str, path: Path) -> Store:
 def serve(config: Config) -> int:
     """Runs a node until SIGTERM or a failure, and returns the exit status."""
     if config.removed_file.exists():
-        log.critical("n%d %s", config.node, REMOVED)
+        log.critical("n%d %s", config.node, config.removed_file.read_text() or REMOVED)
         return EXIT_NOT_A_MEMBER
     gc.disable()  # startup creates only long-lived objects
     try:

@@ -97,6 +97,10 @@ def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) ->
     return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(sequence, state), condition)
 
 
+def shard_of(sequence: TableDef, shards: int) -> str:
+    return f"s{KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)[1]}"
+
+
 def locks_of(sequence: TableDef) -> list[Lock]:
     keys = KeyLocator(sequence, (0,), 1)
     return keys.locks(Lock(sequence.id, b"", "IX"), keys.path([sequence.id]), "IX", "X")

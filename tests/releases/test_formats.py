@@ -30,6 +30,7 @@ PLANNED: dict[str, list[str]] = {
         "OutcomeRecord.rows: ListType.0: ShardRows.scanned is new",
         "PrepareTxn.is_tentative is new",
         "PrepareTxn.rows: ListType.0: ShardRows.scanned is new",
+        "RecoveryPoint is new",
         "UnprepareTxn is new",
     ],
 }

@@ -76,6 +76,12 @@ def is_branch(name: str, prefix: str) -> bool:
     return re.fullmatch(rf"{prefix}[a-z0-9-]*:[a-z0-9-]+:[0-9]{{1,10}}", name) is not None
 
 
+def is_inherited(name: str, prefix: str) -> bool:
+    """Returns whether a branch was prepared before this cluster was rebuilt from one node."""
+    found = re.match(rf"{GID_PREFIX}[0-9a-f]{{32,}}:", name)
+    return found is not None and found[0] != prefix and prefix.startswith(found[0][:-1]) and is_branch(name, found[0])
+
+
 def parse(name: str) -> tuple[str, DecisionKey]:
     """Returns the key and the row in the name of a branch."""
     _, key, id, number = name.rsplit(":", 3)

@@ -8,6 +8,9 @@ but slower than GRACE_S learns that its transaction did not happen.
 The process that commits a branch also deletes its decision. If it dies first, recovery does: it reads the decisions and
 then the branches. A branch is prepared before it is decided, so one that is missing by then has been committed.
 
+A branch from before the recovery of a lost majority is never rolled back. Its decision may have been lost after another
+database had committed, so only an operator can settle it unless that decision exists.
+
 *Invariant*: recovery never touches prepared transactions of other programs or database users. It reports old ones.
 """
 
@@ -141,7 +144,12 @@ def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
         found = cursor.fetchall()
         prefix = decisions.prefix(store) if found else ""
         for name, since, age_s, is_ours in found:
-            if not is_ours or not decisions.is_branch(name, prefix):
+            if is_ours and decisions.is_inherited(name, prefix):
+                if decisions.is_commit(store, decisions.parse(name)[1]):
+                    counts["COMMIT"] += commands.finish(connections[alias], "COMMIT", name)
+                else:
+                    foreign[name] = since
+            elif not is_ours or not decisions.is_branch(name, prefix):
                 if age_s > FOREIGN_S:
                     foreign[name] = since
             elif age_s > grace_s:
@@ -177,7 +185,11 @@ def delete_decisions(alias: str) -> None:
             prefix = decisions.prefix(store)
             decided = decisions.older_than(store, timedelta(seconds=GRACE_S), database)
             cursor.execute(PREPARED)
-            prepared = {decisions.parse(name)[1] for name, *_ in cursor.fetchall() if decisions.is_branch(name, prefix)}
+            prepared = {
+                decisions.parse(name)[1]
+                for name, *_ in cursor.fetchall()
+                if decisions.is_branch(name, prefix) or decisions.is_inherited(name, prefix)
+            }
             decisions.delete(store, decided - prepared)
 
 
@@ -247,5 +259,10 @@ def foreign_warnings(alias: str, settled: RecoveryResult) -> list[str]:
     return [
         f"{alias} holds the prepared transaction {name!r} of another program since {since}; its locks stay until that"
         " program, or you, end it with COMMIT PREPARED or ROLLBACK PREPARED"
+        + (
+            "; if txstore was rebuilt, see docs/how-to/lost-majority.md"
+            if name.startswith(decisions.GID_PREFIX)
+            else ""
+        )
         for name, since in settled.foreign.items()
     ]

@@ -50,6 +50,7 @@ class Connection:
         "_env",
         "bytes_received",
         "node_id",
+        "cluster_id",
         "bundle",
         "_tls",
         "capabilities",
@@ -58,6 +59,7 @@ class Connection:
     def __init__(self, env: ClientEnvironment, name: str, connected: Socket, bundle: Bundle) -> None:
         self.bytes_received = 0
         self.node_id = 0
+        self.cluster_id = b""
         self.bundle = bundle
         self.capabilities: Capabilities | None = None
         self._env = env
@@ -132,6 +134,7 @@ class Connection:
             raise AuthenticationFailed(f"{self._name}: {error}") from error
         self._decoder.limit = MAX_NODE_BYTES
         self.node_id, self.capabilities = node.node, node.capabilities
+        self.cluster_id = node.cluster
 
     def _is_within_message(self) -> bool:
         return self._decoder.has_partial_frame or self._tls.has_partial_record

@@ -36,6 +36,10 @@ from txstore.protocol.frames import FrameError
 from txstore.protocol.messages import ErrorResponse, ExecuteResponse, FromClient, StatusRequest, StatusResponse
 
 PROBE_AFTER_S = 0.5
+FORKED = (
+    "the cluster was rebuilt with `recover`, and this client has also met it as it was before, so it may have seen "
+    "transactions that are lost: stop the old nodes, and restart this program"
+)
 
 
 class NodeDown(Exception):
@@ -148,6 +152,8 @@ class ConnectionPool:
         self._limits = limits
         self._request_ids = itertools.count(1)
         self._node_of: dict[int, int] = {}  # node number from the handshake -> index of its address
+        self._cluster_id = b""
+        self._has_seen_fork = False
         self._reset()
         _pools.add(self)
 
@@ -249,6 +255,8 @@ class ConnectionPool:
 
     async def _checkout(self, node: int, deadline: Deadline) -> Connection:
         """Returns a checked idle connection or a new one. Raises NodeDown if neither is available in time."""
+        if self._has_seen_fork:
+            raise NodeDown(FORKED)
         with self._lock:
             idle = self._idle[node].pop() if self._idle[node] else None
         if idle is not None:
@@ -272,10 +280,20 @@ class ConnectionPool:
         except StoreError:
             self._balancer.suspect(node)
             raise
+        self._check_cluster(connection)
         self._open.add(connection)
         self._node_of[connection.node_id] = node
         self._balancer.clear(node)
         return connection
+
+    def _check_cluster(self, connection: Connection) -> None:
+        """Ends this client's work if it meets a cluster both before and after its recovery from a lost majority."""
+        with self._lock:
+            self._has_seen_fork |= ids.have_forked(self._cluster_id, connection.cluster_id)
+            self._cluster_id = connection.cluster_id or self._cluster_id
+        if self._has_seen_fork:
+            connection.close()
+            raise NodeDown(FORKED)
 
     def _needs_probe(self, node: int, since: float) -> bool:
         return self._balancer.is_suspect(node) or self.env.now() - since > PROBE_AFTER_S

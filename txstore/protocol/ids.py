@@ -143,6 +143,16 @@ def belongs_to(txn: bytes, cluster: bytes) -> bool:
     return len(txn) == ID_BYTES and txn[22:25] == cluster[:3]
 
 
+def is_rebuilt_from(cluster: bytes, ancestor: bytes) -> bool:
+    """Compares two cluster ids. Each recovery from a lost majority appends random bytes to the id."""
+    return 0 < len(ancestor) < len(cluster) and cluster.startswith(ancestor)
+
+
+def have_forked(cluster: bytes, other: bytes) -> bool:
+    """Returns whether two different cluster ids go back to the same bootstrap, which drew their first 16 bytes."""
+    return cluster != other and cluster[:16] == other[:16]
+
+
 def to_text(txn: bytes) -> str:
     """Returns `t` and 40 characters of lower-case base32. This is a hot path, and `base64` takes twice as long."""
     quanta = [int.from_bytes(txn[at : at + 5], "big") for at in range(0, ID_BYTES, 5)]

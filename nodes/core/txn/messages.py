@@ -413,7 +413,8 @@ class KeyStatusResponse(msgspec.Struct, array_like=True, tag=23):
 
 
 class ClosedTimestampRequest(msgspec.Struct, array_like=True, tag=25):
-    """A gateway asks a shard's leader for a closed timestamp at or below the oracle timestamp `ts`."""
+    """A gateway asks a shard's leader for a closed timestamp at or below the oracle timestamp `ts`. A coordinator
+    group is only asked for a timestamp that all shards have closed."""
 
     gateway: int
     ts: int

@@ -26,7 +26,6 @@ from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.sql import sequences
-from nodes.sql.binding import KeyLocator
 from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import unpack
 from nodes.sql.plan import GatherStatement
@@ -72,7 +71,7 @@ class SequenceAllocator:
         if version == sequence.version and 0 < count <= left:
             self._cached[sequence.id] = version, after(sequence, state, count), left - count
             return state
-        shard = _shard_of(sequence, self._host.shards)
+        shard = sequences.shard_of(sequence, self._host.shards)
         taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
         taken.cancellers.append(lambda: None)
         key = sequence.id, sequence.version, lock_timeout_ms
@@ -129,7 +128,7 @@ class SequenceAllocator:
             if not self._attempts.has_recent_timestamp():
                 await self._attempts.fetch_timestamp(deadline)
             drawn: Future[SequenceState | None] = Future()
-            shard = _shard_of(sequence, self._host.shards)
+            shard = sequences.shard_of(sequence, self._host.shards)
             self._rpc.draw(shard, sequence, count, self._attempts.newest_ts, deadline, drawn.resolve)
             if (state := await drawn) is not None:
                 return state
@@ -140,7 +139,7 @@ class SequenceAllocator:
     ) -> SequenceState | None:
         """Returns the state before the update, or None if the sequence has changed."""
         attempts, host = self._attempts, self._host
-        shard, fragments = _shard_of(sequence, host.shards), sequences.fragments_of(sequence, update)
+        shard, fragments = sequences.shard_of(sequence, host.shards), sequences.fragments_of(sequence, update)
         while host.now < deadline:
             if not attempts.has_recent_timestamp():
                 await attempts.fetch_timestamp(deadline)
@@ -177,10 +176,6 @@ async def stored_state(sequence: TableDef, reads: ShardReads, context: ReadConte
     (found,) = await reads.fetch([ReadPlan(context, sequence, by_keys(context, sequence, [(sequence.id,)]), "by key")])
     stored = unpack(sequence, found.packed)
     return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
-
-
-def _shard_of(sequence: TableDef, shards: int) -> str:
-    return f"s{KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)[1]}"
 
 
 class SequenceRanges:

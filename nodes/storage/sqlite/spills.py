@@ -106,6 +106,14 @@ def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:
     connection.execute(layout.unarchive, (ts,))
 
 
+def forget_after(connection: SqliteConnection, ts: int) -> None:
+    """Deletes the records of all spills that were not committed by `ts`. The caller undoes their rows."""
+    if _has_tables(connection):
+        later = "FROM engine_hidden WHERE end > ?"
+        connection.execute(f"DELETE FROM engine_spills WHERE txn IN (SELECT txn {later})", (ts,))
+        connection.execute(f"DELETE {later}", (ts,))
+
+
 def collect_garbage(connection: SqliteConnection, horizon: int) -> bool:
     """Deletes some records of the commits at or below `horizon`. Returns True if more may remain."""
     if not _has_tables(connection):

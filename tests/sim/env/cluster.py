@@ -22,7 +22,7 @@ from nodes.core.bootstrap import BootCount, ClusterIdentity
 from nodes.core.engine import StoreBlocked
 from nodes.core.membership import ClusterMembership
 from nodes.core.replicated_log import TICK_MS, Timing
-from nodes.messages import NODE_CODE, SegmentBoundaries, encode_record, peer_codec
+from nodes.messages import NODE_CODE, RecoveryPoint, SegmentBoundaries, encode_record, peer_codec
 from nodes.replicas.compaction import read_records
 from nodes.replicas.driver import Driver
 from nodes.replicas.router import initial_placement
@@ -79,6 +79,10 @@ CLUSTER_ID = b"simulated cluster"
 _null_logger = logging.getLogger("tests.sim")
 _null_logger.addHandler(logging.NullHandler())
 _null_logger.propagate = False
+
+
+def recovery_point_in(records: dict[int, list[Any]]) -> RecoveryPoint:
+    return [RecoveryPoint(), *(each for each in records.get(NODE_CODE, []) if isinstance(each, RecoveryPoint))][-1]
 
 
 class SimProcess:
@@ -197,6 +201,7 @@ class SimNode:
     def _open(self, process: SimProcess, journal: SimJournal, records: dict[int, list[Any]]) -> None:
         self.boot += 1
         self.process, self.journal = process, journal
+        point = recovery_point_in(records)
         boundaries = [record for record in records.pop(NODE_CODE, []) if isinstance(record, SegmentBoundaries)]
         env = SimEnvironment(process, random.Random(self.rng.getrandbits(64)))
         network = process.network = SimNetwork(process, self.rng)
@@ -215,6 +220,8 @@ class SimNode:
             node_records=lambda: [encode_record((NODE_CODE, BootCount(self.boot)))],
             boundaries=boundaries[-1].boundaries if boundaries else [],
         )
+        if self.cluster.records_recovery_points:
+            process.driver.recovery_points.start(point)
         self.cluster.on_start(process)
         process.later(self.rng.randint(0, TICK_MS * MS), process.tick)
 
@@ -233,6 +240,8 @@ class SimNode:
 
 class SimCluster:
     """A simulated cluster. It calls `on_start` for each new process before that process handles any event."""
+
+    records_recovery_points = False  # their messages would disturb the tests that count or script messages
 
     def __init__(
         self,

@@ -369,6 +369,18 @@ class DataDir:
         if not marked <= known:
             write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(marked | known)))
 
+    def nodes_with_data(self) -> list[int]:
+        """Returns the members that have stores here, including those of an unfinished recovery."""
+        found = {*self._nodes_with("data/engines"), *self._nodes_with("data/*/engines")}
+        return [node for node in self._configured() if node in found and not self.was_removed(node)]
+
+    def keep_only(self, survivor: int) -> None:
+        """Forgets all other nodes and hosts, after the cluster was rebuilt from this node."""
+        others = {*self.initial_nodes(), *self._configured(), *self._recorded_removals()} - {survivor}
+        write_atomically(self.removed_file, "".join(f"n{node}\n" for node in sorted(others)))
+        if self.host():
+            write_atomically(self.hosts_file, f"[{self.host_file.read_text()}]")
+
     def _recorded_removals(self) -> set[int]:
         try:
             return {int(name[1:]) for name in self.removed_file.read_text().split() if name[1:].isdecimal()}

@@ -36,6 +36,8 @@ from nodes.core.txn.entries import (
 )
 from nodes.core.txn.messages import (
     Acknowledge,
+    ClosedTimestampRequest,
+    ClosedTimestampResponse,
     Decide,
     Decided,
     InDoubt,
@@ -91,6 +93,7 @@ class Coordinator:
             TxnStatusRequest: self._on_status_request,
             KeyStatusRequest: lambda leadership, message: leadership.keys.on_request(message),
             TimestampRequest: self._on_timestamp_request,
+            ClosedTimestampRequest: self._on_closed_timestamp_request,
             WaitGraph: lambda leadership, message: leadership.deadlocks.on_report(message),
         }
 
@@ -339,6 +342,16 @@ class Coordinator:
             state = COMMITTED if decision.commit else ABORTED
             response = TxnStatusResponse(message.request_id, message.txn, state, decision.commit_ts, decision.reason)
         self.host.send(message.gateway, GATEWAY, response)
+
+    def _on_closed_timestamp_request(self, leadership: CoordinatorLeadership, message: ClosedTimestampRequest) -> None:
+        """All shards have closed the timestamp, so the decisions up to it were chosen before this read index."""
+
+        def callback(confirmed: bool) -> None:
+            if confirmed:
+                response = ClosedTimestampResponse(self.host.group, message.ts, self.state.applied)
+                self.host.send(message.gateway, GATEWAY, response)
+
+        self.host.read_index(callback)
 
     # -- the oracle
 

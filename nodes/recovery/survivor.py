@@ -1,0 +1,257 @@
+"""Turns the replicas of one node into a whole cluster, as of the node's recovery point (decision 017).
+
+Each store applies its log up to the point's slot, is rewound to the point's timestamp, and gets this node as its only
+member. The rest of the logs is dropped. This module opens no file, so the simulator runs it too.
+
+*Invariants*: the result has exactly the commits at or below the point, which are a prefix of the serial order. No entry
+is applied unless it is known to be chosen. The oracle, the sequences and the catalog version continue beyond every
+value of which this node knows.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.bootstrap import ClusterIdentity
+from nodes.core.engine import StoreManager
+from nodes.core.entry import Entry
+from nodes.core.membership import (
+    CONFIG_CHANGE_PREFIX,
+    ClusterMembership,
+    Members,
+    ReplicaAdded,
+    ReplicaRemoved,
+    encode_members,
+    initial_configuration,
+    newer,
+)
+from nodes.core.oracle import at_ms
+from nodes.core.paxos.acceptor import Acceptor
+from nodes.core.paxos.learner import Learner
+from nodes.core.paxos.messages import ChosenRecord, PromiseRecord, Trimmed
+from nodes.core.raft.messages import NO_VOTE, Compacted, HardState
+from nodes.core.raft.replica import RaftReplica
+from nodes.core.replicated_log import LogPosition, Timing
+from nodes.core.txn.coordinator.state import CoordinatorState
+from nodes.core.txn.coordinator.state_machine import RESERVATION_MS
+from nodes.core.txn.entries import (
+    CommitTxn,
+    DecideTxn,
+    EndTxn,
+    PrepareTxn,
+    ReserveTimestamps,
+    decode_coordinator_entry,
+    decode_decision,
+    decode_outcome_head,
+    decode_shard_entry,
+)
+from nodes.core.txn.participant.state import ShardState
+from nodes.messages import RecoveryPoint, encode_record
+from nodes.replicas.loader import create_system_tables
+from nodes.replicas.router import initial_placement
+from nodes.sql import sequences
+from nodes.sql.schema import SEQUENCE, Image, TableDef
+from nodes.storage.sqlite import rewind
+from nodes.storage.sqlite.decisions import SqliteDecisions
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.store import SqliteStore
+from txstore.protocol import ids
+
+MARGIN_MS = RESERVATION_MS + 2_000  # how far the lost oracle may have been ahead of this node's clock
+
+
+class Unrecoverable(Exception):
+    """This node's data has no consistent state of the whole cluster."""
+
+
+@dataclass(frozen=True)
+class Rebuilt:
+    """`records` are those of the groups, for a new journal. `lost` maps the ids of the known transactions after the
+    point to their commit timestamps, or to 0 if this node has not learnt their outcome."""
+
+    records: list[bytes]
+    lost: dict[bytes, int]
+
+
+class StoppedReplica:
+    """`tail` has the decoded entries that `catch_up` has left out, which may or may not be chosen."""
+
+    def __init__(self, node: int, name: str, voters: tuple[int, ...], records: list[Any], stores: StoreManager) -> None:
+        changes = [each for each in records if isinstance(each, ReplicaAdded | ReplicaRemoved)]
+        if not (isinstance(changes[-1], ReplicaAdded) if changes else node in voters):
+            raise Unrecoverable(f"it has no replica of {name}")
+        self.node, self.name, self.records = node, name, records
+        self.store = cast(SqliteStore, stores.open(name))
+        self.configuration = self.store.configuration or initial_configuration(*voters)
+        if changes and isinstance(changes[-1], ReplicaAdded):
+            self.configuration = newer(self.configuration, changes[-1].configuration)
+        self.tail: list[Any] = []
+
+    @property
+    def applied(self) -> LogPosition:
+        return LogPosition(self.store.applied, self.store.epoch)
+
+    def catch_up(self, slot: int) -> None:
+        """Applies the entries up to a slot that is chosen and durable here."""
+        is_shard = isinstance(self.store, SqliteEngine)
+        chosen, tail = self._raft_entries(slot) if is_shard else self._paxos_entries(slot)
+        self._apply(chosen)
+        if self.store.applied < slot:
+            raise Unrecoverable(f"its replica of {self.name} has lost its store")
+        decode = decode_shard_entry if is_shard else decode_coordinator_entry
+        self.tail = [decode(each.data) for each in tail if each.data and not each.data.startswith(CONFIG_CHANGE_PREFIX)]
+
+    def _raft_entries(self, slot: int) -> tuple[list[Entry], list[Entry]]:
+        raft = RaftReplica(self.node, self.configuration, self.records, random.Random(0), Timing(), False, self.applied)
+        self.configuration = raft.log.configuration
+        entries = [] if raft.needs_snapshot else raft.log.between(self.store.applied + 1, raft.log.last_slot)
+        return [each for each in entries if each.slot <= slot], [each for each in entries if each.slot > slot]
+
+    def _paxos_entries(self, slot: int) -> tuple[list[Entry], list[Entry]]:
+        known = [ChosenRecord(slot)] if slot > self.store.applied else []
+        acceptor = Acceptor([*self.records, Trimmed(*self._paxos_base()), *known], 0, self.applied)
+        learner = Learner(acceptor, 0, self.applied, self.configuration)
+        return learner.deliver(), [each.entry for each in acceptor.proposals(acceptor.chosen + 1)]
+
+    def _paxos_base(self) -> LogPosition:
+        """The store may be a copy that has replaced a part of the log, before the journal has recorded that."""
+        trimmed = [LogPosition(each.slot, each.epoch) for each in self.records if isinstance(each, Trimmed)]
+        return max([self.applied, *trimmed])
+
+    def _apply(self, entries: list[Entry]) -> None:
+        if isinstance(self.store, SqliteEngine):
+            shard = ShardState(self.name, self.store)
+            shard.apply(entries)
+            shard.flush()
+        else:
+            coordinator = CoordinatorState(cast(SqliteDecisions, self.store))
+            for entry in entries:
+                coordinator.apply(entry)
+            coordinator.flush()
+
+    def restart_log(self, members: Members) -> list[bytes]:
+        """Applies new members, and returns the records of an empty log that begins after them."""
+        slot, epoch = self.store.applied + 1, self.store.epoch
+        self._apply([Entry(slot, epoch, encode_members(members))])
+        log: list[Any] = [PromiseRecord(epoch), Trimmed(slot, epoch)]
+        if isinstance(self.store, SqliteEngine):
+            log = [HardState(epoch, NO_VOTE), Compacted(slot, epoch, emptied=True)]
+        return [encode_record((ids.group_code(self.name), each)) for each in (ReplicaAdded(slot, members), *log)]
+
+
+class Survivor:
+    """Changes the `stores`, so they should be copies. `records` are the journal's, by group code. `membership` is the
+    newest that the node has heard of, and `others` are the other nodes in it. Raises Unrecoverable."""
+
+    def __init__(
+        self,
+        node: int,
+        identity: ClusterIdentity,
+        point: RecoveryPoint,
+        records: dict[int, list[Any]],
+        stores: StoreManager,
+    ) -> None:
+        self._node, self._identity, self.ts = node, identity, point.ts
+        placement = initial_placement(len(identity.incarnations), identity.shards, identity.replicas)
+        self._replicas = {
+            name: StoppedReplica(node, name, voters, records.get(ids.group_code(name), []), stores)
+            for name, voters in placement.items()
+        }
+        self._shards = {
+            name: each.store for name, each in self._replicas.items() if isinstance(each.store, SqliteEngine)
+        }
+        self._coordinators = [each.store for each in self._replicas.values() if isinstance(each.store, SqliteDecisions)]
+        create_system_tables(self._shards[SYSTEM_SHARD])
+        for name, replica in self._replicas.items():
+            replica.catch_up(point.slots.get(name, 0))
+        self.membership = self._replicas[SYSTEM_SHARD].configuration.members.membership
+        nodes = {*identity.incarnations, *(each.node for each in self.membership.joined)}
+        self.others = sorted(nodes - {node, *self.membership.removed})
+
+    def rebuild(self, clock_ms: int, skipped_values: int) -> Rebuilt:
+        """Each sequence skips `skipped_values`, which the lost nodes may have handed out."""
+        self._check_history()
+        lost = dict(self._unfinished())
+        reserved = max(at_ms(clock_ms), *self._known_timestamps(), *lost.values()) + at_ms(MARGIN_MS)
+        catalog_version = max(each.catalog_version for each in self._shards.values())
+        for name, engine in self._shards.items():
+            drawn = self._sequence_rows(name)
+            lost |= rewind.rewind_shard(engine, self.ts, catalog_version)
+            for each in engine.tables():
+                if each.kind == SEQUENCE and sequences.shard_of(each, self._identity.shards) == name:
+                    _advance_sequence(engine, each, drawn[each.id], skipped_values, reserved)
+        for store in self._coordinators:
+            lost |= rewind.rewind_decisions(store, self.ts, reserved)
+        records = [record for name, each in self._replicas.items() for record in each.restart_log(self._members(name))]
+        return Rebuilt(records, {txn: ts for txn, ts in lost.items() if not self._is_kept(txn)})
+
+    def _check_history(self) -> None:
+        if not self.ts:
+            raise Unrecoverable("it has never been up to date in all groups at once")
+        for name, engine in self._shards.items():
+            if self.ts < min(engine.watermarks.horizon, engine.watermarks.largest_ts):
+                time = f"{ids.time_at(self.ts):%Y-%m-%d %H:%M:%S} UTC"
+                raise Unrecoverable(f"some groups are complete only up to {time}, and {name} keeps no history that old")
+
+    def _tails(self) -> Iterator[Any]:
+        return (entry for replica in self._replicas.values() for entry in replica.tail)
+
+    def _unfinished(self) -> Iterator[tuple[bytes, int]]:
+        """Yields the transactions that are prepared, and then the commits in the tails of the logs."""
+        aborted = {each.txn for each in self._tails() if isinstance(each, EndTxn) and not each.commit}
+        prepared = [txn for engine in self._shards.values() for txn, _ in engine.prepared()]
+        prepared += [each.txn for each in self._tails() if isinstance(each, PrepareTxn)]
+        yield from ((txn, 0) for txn in prepared if txn not in aborted)
+        for each in self._tails():
+            if isinstance(each, CommitTxn | EndTxn | DecideTxn) and each.commit_ts > self.ts:
+                yield each.txn, each.commit_ts
+
+    def _is_kept(self, txn: bytes) -> bool:
+        """A tail may have a late copy of an entry whose transaction had already committed."""
+        store = self._replicas[ids.commit_group_of(txn)].store
+        if isinstance(store, SqliteDecisions):
+            return (record := store.decision(txn)) is not None and bool(decode_decision(record).commit)
+        record = cast(SqliteEngine, store).outcome(txn, is_commit_group=True)
+        return record is not None and bool(decode_outcome_head(record).commit)
+
+    def _known_timestamps(self) -> Iterator[int]:
+        yield from (max(each.watermarks.largest_ts, each.watermarks.horizon) for each in self._shards.values())
+        yield from (each.watermarks().reserved for each in self._coordinators)
+        yield from (each.until for each in self._tails() if isinstance(each, ReserveTimestamps))
+
+    def _sequence_rows(self, shard: str) -> dict[int, list[list[int]]]:
+        """Returns the newest rows of each sequence, from the store and from the tail of the log."""
+        engine = self._shards[shard]
+        found = [each.table for each in engine.lifetimes() if each.table.kind == SEQUENCE]
+        rows = {each.id: [list(row[1:]) for row in rewind.current_rows(engine, each)] for each in found}
+        for entry in self._replicas[shard].tail:
+            for image in entry.images if isinstance(entry, CommitTxn) else ():
+                if image.table in rows and image.row is not None:
+                    rows[image.table].append(image.row)
+        return rows
+
+    def _members(self, group: str) -> Members:
+        removed = tuple(sorted({*self.others, *self.membership.removed} - {self._node}))
+        joined = tuple(each for each in self.membership.joined if each.node == self._node)
+        membership = ClusterMembership(joined, {}, removed) if group == SYSTEM_SHARD else ClusterMembership()
+        return Members((self._node,), former=removed, membership=membership)
+
+
+def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list[int]], skipped: int, ts: int) -> None:
+    """Commits the furthest known state, plus `skipped` values but at most a hundredth of those that are left."""
+    current = rewind.current_rows(engine, sequence)
+    state = sequences.from_row(sequence, current[0][2:]) if current else sequences.initial(sequence)
+    for later in (sequences.from_row(sequence, row[1:]) for row in drawn):
+        state = sequences.after(sequence, state, max(0, sequences.distance(sequence, state, later)))
+    left = sequences.distance(sequence, state, sequences.after(sequence, state, 1 << 64))
+    row = [sequence.id, *sequences.to_row(sequence, sequences.after(sequence, state, min(skipped, left // 100)))]
+    engine.begin()
+    engine.install([Image(sequence.id, row[:1] if current else None, current[0][0] if current else 0, row)], ts)
+    engine.set_watermarks(replace(engine.watermarks, largest_ts=ts))
+    engine.commit()

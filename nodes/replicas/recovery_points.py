@@ -1,0 +1,99 @@
+"""Records in the journal up to which timestamp this node has every commit of the cluster (decision 017).
+
+A log alone cannot tell an idle group from one in which this replica lags. So the node asks the leaders:
+
+    draw a timestamp ──> each shard closes it, or less ──> each coordinator group names its slot ──> RecoveryPoint
+
+An answer counts once the local replica has applied its slot. The coordinator groups are asked only for a timestamp that
+all shards have closed, so their slots cover the decisions of all commits up to it.
+
+*Invariant*: the entries up to the slots of a recorded point are chosen and durable here. They contain every commit at
+or below its timestamp, with its decision.
+*Left out*: a node without a replica of every group records nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.messages import ClosedTimestampRequest, ClosedTimestampResponse
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.messages import NODE_CODE, RecoveryPoint, encode_record
+from nodes.replicas.interfaces import LocalNode
+
+POLL_TICKS = 10  # while there are commits above the point
+
+
+class RecoveryPoints:
+    """Does nothing before `start`. `durable_ts` is the timestamp of the newest durable point, or 0."""
+
+    def __init__(self, driver: LocalNode, groups: Iterable[str]) -> None:
+        self.durable_ts = 0
+        self._driver = driver
+        self._closed = {name: ClosedTimestampResponse(name, 0, 0) for name in groups}  # their slots are applied
+        self._unapplied: dict[str, ClosedTimestampResponse] = {}
+        self._point = RecoveryPoint()
+        self._is_started = False
+        self._is_drawing = False
+        self._polled_at = 0
+        self._asked_ts = 0  # what the coordinator groups were last asked for
+
+    def start(self, recorded: RecoveryPoint) -> None:
+        self._point = recorded
+        self.durable_ts = recorded.ts
+        self._is_started = True
+
+    def records(self) -> list[bytes]:
+        """Returns what the journal must keep."""
+        return [encode_record((NODE_CODE, self._point))] if self._point.ts else []
+
+    def on_closed(self, message: ClosedTimestampResponse) -> None:
+        """Keeps the older answer, because a replica that always lags might never reach the newest one."""
+        if message.ts > self._closed[message.shard].ts:
+            self._unapplied.setdefault(message.shard, message)
+
+    def tick(self) -> None:
+        driver = self._driver
+        if not self._is_started or len(driver.groups) < len(self._closed):
+            return
+        if self._unapplied:
+            self._advance()
+        if driver.now % POLL_TICKS == 0 and not self._is_drawing and self._is_poll_due():
+            self._is_drawing = True
+            self._polled_at = driver.now
+            driver.timestamp(self._poll)
+
+    def _is_poll_due(self) -> bool:
+        """The point also advances at rest, so that it stays within the history that the shards keep."""
+        driver = self._driver
+        if driver.now - self._polled_at >= driver.constants.hold_every_ms // TICK_MS:
+            return True
+        machines = [group.machine for group in driver.groups.values()]
+        return any(isinstance(each, Shard) and each.state.largest_ts > self._point.ts for each in machines)
+
+    def _poll(self, ts: int) -> None:
+        self._is_drawing = False
+        self._asked_ts = self._point.ts  # the last request may have been lost
+        self._ask("s", ts)
+
+    def _ask(self, kind: str, ts: int) -> None:
+        for name in self._closed:
+            if name[0] == kind:
+                self._driver.to_leader(name, ClosedTimestampRequest(self._driver.node, ts))
+
+    def _advance(self) -> None:
+        for name, answer in list(self._unapplied.items()):
+            if answer.slot <= self._driver.applied_slot(name):
+                self._closed[name] = self._unapplied.pop(name)
+        shards_ts = min(answer.ts for name, answer in self._closed.items() if name[0] == "s")
+        if shards_ts > self._asked_ts:
+            self._asked_ts = shards_ts
+            self._ask("c", shards_ts)
+        ts = min(answer.ts for answer in self._closed.values())
+        if ts > self._point.ts:
+            self._point = RecoveryPoint(ts, {name: answer.slot for name, answer in self._closed.items()})
+            self._driver.persist(self.records()[0], lambda: self._on_durable(ts))
+
+    def _on_durable(self, ts: int) -> None:
+        self.durable_ts = ts

@@ -1,0 +1,127 @@
+"""Takes a store back to a timestamp, for the recovery from a lost majority (decision 017).
+
+*Invariant*: afterwards a shard's current rows and definitions are those that a snapshot at the timestamp saw before.
+Older history stays, nothing is prepared or spilled, and each later commit is recorded as aborted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import msgspec
+
+from nodes.core.txn.entries import DecideTxn, OutcomeRecord, decode_decision, decode_outcome_head, encode
+from nodes.core.txn.messages import decode_key_record
+from nodes.sql.schema import TABLE, TableDef
+from nodes.storage.sqlite import spills
+from nodes.storage.sqlite.connection import SqliteConnection
+from nodes.storage.sqlite.layout import Layout, layout_of
+from nodes.storage.sqlite.store import SqliteStore
+
+LOST = "lost when the cluster was rebuilt from one node"
+
+
+def rewind_shard(store: SqliteStore, ts: int, catalog_version: int) -> dict[bytes, int]:
+    """Returns the timestamps of the undone commits by id. The shard must still have its history from `ts` on."""
+    with _rewriting(store) as connection:
+        for definition, is_materialized in connection.read("SELECT definition, laid_out FROM engine_tables"):
+            _rewind_entry(connection, layout_of(definition).table, bool(is_materialized), ts)
+        spills.forget_after(connection, ts)
+        connection.execute("UPDATE engine_tables SET dropped = 0 WHERE dropped > ?", (ts,))
+        connection.execute("DELETE FROM engine_versions WHERE since > ?", (ts,))
+        connection.execute("UPDATE engine_catalog SET version = ?", (catalog_version,))
+        connection.execute("DELETE FROM engine_prepared")
+        return _abort_after(connection, "engine_outcome", ts) | _abort_after(connection, "engine_home_outcome", ts)
+
+
+def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> dict[bytes, int]:
+    """Works like `rewind_shard`, and frees the idempotency keys of the undone commits. The oracle will continue above
+    `reserved`."""
+    with _rewriting(store) as connection:
+        decisions = (decode_decision(record) for (record,) in connection.execute("SELECT record FROM decision"))
+        undone = {each.txn: each.commit_ts for each in decisions if each.commit_ts > ts}
+        aborts = [(encode(DecideTxn(txn, False, 0, [], LOST)), txn) for txn in undone]
+        connection.cursor.executemany("UPDATE decision SET record = ? WHERE txn = ?", aborts)
+        for key, record in connection.read("SELECT key, record FROM client_key WHERE date > ?", (ts,)):
+            if decode_key_record(record).txn:  # a fence stays
+                connection.execute("DELETE FROM client_key WHERE key = ?", (key,))
+        connection.execute("DELETE FROM undone")
+        connection.execute("UPDATE marks SET reserved = ?", (reserved,))
+    return undone
+
+
+def current_rows(store: SqliteStore, table: TableDef) -> list[tuple[int, ...]]:
+    """Returns the rows of a sequence, each with its timestamp in front."""
+    exists = store._main.read("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.id,))
+    return store._main.read(f"SELECT * FROM {table.physical}") if exists else []
+
+
+@contextmanager
+def _rewriting(store: SqliteStore) -> Iterator[SqliteConnection]:
+    """Runs a local transaction that bypasses the store's caches, and then reloads them."""
+    store.begin()
+    store._main.execute("PRAGMA ignore_check_constraints = ON")  # the rows were checked when they were written
+    yield store._main
+    store._main.execute("PRAGMA ignore_check_constraints = OFF")
+    store.commit()
+    store._load()
+
+
+def _abort_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
+    found = ((txn, decode_outcome_head(record)) for txn, record in connection.execute(f"SELECT * FROM {outcomes}"))
+    undone = {txn: outcome.commit_ts for txn, outcome in found if outcome.commit_ts > ts}
+    aborted = encode(OutcomeRecord(False, 0, LOST))
+    connection.cursor.executemany(f"UPDATE {outcomes} SET record = ? WHERE txn = ?", [(aborted, txn) for txn in undone])
+    return undone
+
+
+def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized: bool, ts: int) -> None:
+    earlier = _rewind_definition(connection, table, ts)
+    if not is_materialized:
+        return
+    current, history = table.physical, f"{table.physical}__history"
+    if earlier is None:
+        connection.execute(f"DROP TABLE {current}; DROP TABLE {history}")
+        return
+    read_ts = spills.read_timestamp(connection, table.id, ts)
+    columns = ", ".join([column.sql for column in earlier.columns])
+    connection.execute(f"DELETE FROM {current} WHERE _ts > ?", (read_ts,))
+    connection.execute(f"DELETE FROM {history} WHERE _ts > ?", (read_ts,))
+    if Layout(earlier).create != Layout(table).create:
+        _copy_into(connection, Layout(earlier), columns)
+    connection.execute(f"INSERT INTO {current} SELECT _ts, {columns} FROM {history} WHERE _end > ?", (read_ts,))
+    connection.execute(f"DELETE FROM {history} WHERE _end > ?", (read_ts,))
+
+
+def _rewind_definition(connection: SqliteConnection, table: TableDef, ts: int) -> TableDef | None:
+    """Restores and returns the definition at `ts`. Returns None if the entry did not exist yet."""
+    sql = "SELECT coalesce(max(version), 0) FROM engine_versions WHERE table_id = ? AND since <= ?"
+    version = connection.read(sql, (table.id, ts))[0][0]
+    if version == table.version:
+        return table
+    replaced: dict[int, bytes] = {}
+    if connection.db.table_exists(None, "engine_replaced"):
+        sql = "DELETE FROM engine_replaced WHERE table_id = ? AND version >= ? RETURNING version, definition"
+        replaced = dict(connection.read(sql, (table.id, version)))
+    if not version:
+        connection.execute("DELETE FROM engine_tables WHERE id = ?", (table.id,))
+        return None
+    connection.execute("UPDATE engine_tables SET definition = ? WHERE id = ?", (replaced[version], table.id))
+    return msgspec.msgpack.decode(replaced[version], type=TableDef)
+
+
+def _copy_into(connection: SqliteConnection, layout: Layout, columns: str) -> None:
+    """Overwriting the definition is not enough: the values of a removed column would show up in the next new one."""
+    physical = layout.table.physical
+    for name, create, stamps in (
+        (physical, layout.create, "_ts"),
+        (f"{physical}__history", layout.create_history, "_ts, _end"),
+    ):
+        connection.execute(f"ALTER TABLE {name} RENAME TO engine_rewound")
+        connection.execute(create)
+        connection.execute(f"INSERT INTO {name} SELECT {stamps}, {columns} FROM engine_rewound")
+        connection.execute("DROP TABLE engine_rewound")
+    connection.execute(layout.create_end_index)
+    if layout.table.kind == TABLE:
+        connection.execute(layout.create_ts_index)

@@ -1,0 +1,329 @@
+"""Copies the disks of nodes at random moments of a full simulation, and rebuilds the cluster from each copy.
+
+The simulation goes on, so its reference model ends with the true history. A rebuilt shard must equal one that has
+applied only the transactions of that history up to the recovery point, and was never rewound.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.constants import SYSTEM_SHARD, Constants
+from nodes.core.entry import Entry
+from nodes.core.membership import CONFIG_CHANGE_PREFIX
+from nodes.core.txn.entries import decode_decision, decode_outcome, decode_shard_entry
+from nodes.core.txn.messages import decode_key_record
+from nodes.core.txn.participant import spilling
+from nodes.core.txn.participant.state import ShardState
+from nodes.messages import RecoveryPoint
+from nodes.recovery.survivor import Rebuilt, Survivor, Unrecoverable
+from nodes.replicas.compaction import read_records
+from nodes.replicas.loader import create_system_tables
+from nodes.replicas.recovery_points import RecoveryPoints
+from nodes.sql import sequences
+from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
+from nodes.storage.sqlite import rewind
+from nodes.storage.sqlite.engine import SqliteEngine
+from tests.sim import coverage
+from tests.sim.checks.reference_model import Violation, require
+from tests.sim.env.cluster import SimCluster, SimNode, SimProcess, recovery_point_in
+from tests.sim.env.journal import SimJournal, _read
+from tests.sim.env.stores import SimStores
+from tests.sim.env.timeline import SECOND
+from tests.sim.faults import FAULT_PHASE
+from tests.sim.simulation import Simulation
+from tests.sim.workloads.operations import ACCOUNTS, Operation, Steps, as_received
+from txstore.protocol import ids
+from txstore.protocol.requests import Reply
+
+PROFILES = ("mixed", "laggard", "network", "crash", "partition", "members", "turnover", "disk", "clocks", "shop")
+COPIES, SKIPPED = 40, 1_000
+
+
+class DiskCopy:
+    """Holds what a node would leave if it crashed now. Each store may have lost its commits since the last sync."""
+
+    def __init__(self, node: SimNode, rng: random.Random) -> None:
+        self.node = node.number
+        self.records = read_records(_read(node.disk.copy()))
+        self.stores = SimStores(rng)
+        self.stores.durable = dict(node.stores.durable)
+        for group, store in node.stores.live.items():
+            if rng.random() < 0.8:
+                store._roll_back()
+                self.stores.durable[group] = store._main.db.serialize("main")
+        self.point = self.choose_point()
+
+    def choose_point(self) -> RecoveryPoint:
+        return recovery_point_in(self.records)
+
+
+class Disasters:
+    """`seen` counts the situations that the recoveries have met."""
+
+    def __init__(self, seed: int, profile: str) -> None:
+        self.simulation, self.rng = Simulation(seed, profile), random.Random(seed)
+        self.model, self.cluster = self.simulation.model, self.simulation.cluster
+        self.copies: list[DiskCopy] = []
+        self.seen = Counter[str]()
+        for _ in range(COPIES):
+            self.cluster.timeline.at(self.rng.randint(SECOND, FAULT_PHASE + 2 * SECOND), self._copy)
+        for group in ("c1", *self.rng.choices(self.cluster.initial_groups(), k=2)):
+            self.cluster.timeline.at(self.rng.randint(2 * SECOND, 6 * SECOND), partial(self._lag, group))
+        with closing(self.cluster), coverage.counting():
+            self.simulation.run()
+            self.cluster.run(2 * SECOND)
+            self.at_rest = DiskCopy(self.cluster.nodes[max(self.cluster.members())], self.rng)
+
+    def _lag(self, name: str) -> None:
+        """For a while, one follower gets heartbeats but no entries."""
+        timeline = self.cluster.timeline
+        replicas = [driver.groups.get(ids.group_code(name)) for driver in self.cluster.drivers()]
+        followers = [each for each in replicas if each is not None and not each.log.is_leader]
+        if not followers or not self.simulation.setup_ts:
+            return
+        follower, until = self.rng.choice(followers), timeline.now + self.rng.randint(SECOND, 3 * SECOND)
+
+        def receive_log(sender: int, message: Any, receive: Any = follower.receive_log) -> None:
+            if timeline.now >= until or not hasattr(message, "entries"):
+                receive(sender, message)
+
+        follower.receive_log = receive_log
+
+    def _copy(self) -> None:
+        node = self.cluster.nodes[self.rng.choice(self.cluster.members())]
+        if not node.disk.is_damaged and not node.stores.damaged:
+            self.copies.append(DiskCopy(node, self.rng))
+
+    def check(self) -> Counter[str]:
+        for copy in self.copies:
+            with closing(copy.stores):
+                try:
+                    rebuilt = self._recover(copy)
+                except Unrecoverable:
+                    self.seen["refused"] += 1
+                    continue
+                if rebuilt.lost and copy.point.ts > self.simulation.setup_ts and self.seen["served"] < 2:
+                    self._check_serves(copy, rebuilt)
+        rebuilt = self._recover(self.at_rest)
+        assert not rebuilt.lost
+        assert self.at_rest.point.ts >= self.model.max_commit_ts
+        self._check_serves(self.at_rest, rebuilt)
+        return self.seen
+
+    def _recover(self, copy: DiskCopy) -> Rebuilt:
+        survivor = Survivor(copy.node, self.cluster.cluster_identity, copy.point, copy.records, copy.stores)
+        shards = {name: store for name, store in copy.stores.live.items() if isinstance(store, SqliteEngine)}
+        situations = {each for engine in shards.values() for each in _situations(engine, survivor.ts)}
+        drawn = {name: _sequences(engine) for name, engine in shards.items()}
+        largest_ts = max(each.watermarks.largest_ts for each in shards.values())
+        rebuilt = survivor.rebuild(0, SKIPPED)
+        self.seen.update(["rebuilt", *situations])
+        kept = {txn for txn, ts in self.model.committed.items() if ts <= survivor.ts}
+        for name, engine in shards.items():
+            with closing(self._shard_with_only(name, kept)) as expected:
+                require(_contents(engine) == _contents(expected), "prefix", f"{name} differs from the history")
+                now = _sequences(engine)
+                for table, state in (*drawn[name].items(), *_sequences(expected).items()):
+                    assert table not in now or sequences.is_ahead(table, now[table], state)
+        self._check_outcomes(copy.stores.live, kept)
+        assert kept.isdisjoint(rebuilt.lost)
+        assert copy.stores.live["c1"].watermarks().reserved > max(largest_ts, survivor.ts)
+        return rebuilt
+
+    def _shard_with_only(self, name: str, txns: set[bytes]) -> SqliteEngine:
+        engine = SqliteEngine(None)
+        if name == SYSTEM_SHARD:
+            create_system_tables(engine)
+        log = [each.data for each in self.model.logs[name] if each.data[:1] not in (b"", CONFIG_CHANGE_PREFIX)]
+        chosen = [data for data in log if getattr(decode_shard_entry(data), "txn", None) in txns]
+        state = ShardState(name, engine)
+        state.apply([Entry(slot, 1, data) for slot, data in enumerate(chosen, 1)])
+        state.flush()
+        return engine
+
+    def _check_outcomes(self, stores: dict[str, Any], kept: set[bytes]) -> None:
+        """The status of a transaction, and its idempotency key, must agree with the rows."""
+        for txn in self.model.committed:
+            store = stores[ids.commit_group_of(txn)]
+            if isinstance(store, SqliteEngine):
+                record, decode, watermarks = store.outcome(txn, True), decode_outcome, store.watermarks
+            else:
+                record, decode, watermarks = store.decision(txn), decode_decision, store.watermarks()
+            if record is not None or ids.time_of(txn) > watermarks.outcome_horizon:
+                is_committed = record is not None and decode(record).commit
+                require(is_committed == (txn in kept), "prefix", f"{txn.hex()} has the wrong status")
+        for store in [store for name, store in stores.items() if name[0] == "c"]:
+            bound = {decode_key_record(record).txn for (record,) in store._main.read("SELECT record FROM client_key")}
+            assert bound <= {b"", *kept}
+
+    def _check_serves(self, copy: DiskCopy, rebuilt: Rebuilt) -> None:
+        """Starts the survivor alone, and writes to all accounts and to the catalog."""
+        self.seen["served"] += 1
+        with serving_alone(copy, rebuilt, self.simulation) as run:
+            for steps in ([("add", [each, 1]) for each in range(ACCOUNTS)], [("create", ["afterwards"])]):
+                assert run(steps).commit_ts > max([copy.point.ts, *rebuilt.lost.values()])
+
+
+@contextmanager
+def serving_alone(copy: DiskCopy, rebuilt: Rebuilt, old: Simulation) -> Iterator[Callable[[Steps], Reply]]:
+    with closing(SimCluster(0, old.shards, lambda _: None)) as cluster:
+        for number in cluster.nodes:
+            cluster.decommission(number)
+        cluster.close()
+        cluster.nodes |= {number: SimNode(cluster, number) for number in old.cluster.nodes}
+        node = cluster.nodes[copy.node]
+        node.stores, process = copy.stores, SimProcess(node)
+        (journal := SimJournal(process, node.disk, node.write_history, node.rng)).read()
+        journal.append(rebuilt.records)
+        node._open(process, journal, read_records(rebuilt.records))
+
+        def run(steps: Steps) -> Reply:
+            request, replies = Operation(0, steps, copy.node, False, False, 8_000).request, list[Any]()
+            process.driver.gateway.submit(request, 0, False, b"", lambda _: None, replies.append)
+            while not replies:
+                cluster.run(SECOND // 10)
+            assert isinstance(replies[0], Reply), replies
+            return as_received(replies[0])
+
+        yield run
+
+
+def _situations(engine: SqliteEngine, ts: int) -> Iterator[str]:
+    lifetimes = engine.lifetimes()
+    found = {
+        "later commit": engine.watermarks.largest_ts > ts,
+        "prepared": list(engine.prepared()),
+        "spilled": engine.spilled(),
+        "created": any(each.begin > ts for each in lifetimes),
+        "dropped": any(each.begin <= ts < each.end for each in lifetimes),
+        "altered": any(each.begin <= ts < engine.defined_at(each.table.id) for each in lifetimes),
+        "index": any(each.table.is_stored_index for each in lifetimes),
+        "sequence": _sequences(engine),
+    }
+    return (name for name, is_met in found.items() if is_met)
+
+
+def _contents(engine: SqliteEngine) -> Any:
+    rows = [rewind.current_rows(engine, each) for each in engine.tables() if each.kind != SEQUENCE]
+    return engine.tables(), rows, list(engine.prepared()), list(engine.spilled())
+
+
+def _sequences(engine: SqliteEngine) -> dict[TableDef, SequenceState]:
+    found = [each for each in engine.tables() if each.kind == SEQUENCE]
+    return {each: sequences.from_row(each, row[2:]) for each in found for row in rewind.current_rows(engine, each)}
+
+
+@pytest.fixture(autouse=True)
+def _record_recovery_points(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(SimCluster, "records_recovery_points", True)
+
+
+@pytest.mark.fuzz
+def test_any_survivor_gives_a_prefix_of_the_history(seed: int) -> None:
+    Disasters(seed, PROFILES[seed % len(PROFILES)]).check()
+
+
+@pytest.mark.long
+def test_recoveries_meet_every_situation_under_every_kind_of_fault() -> None:
+    seen = sum((Disasters(seed, profile).check() for seed, profile in enumerate(PROFILES, 1_002)), Counter[str]())
+    assert seen.keys() >= {"later commit", "prepared", "spilled", "created", "dropped", "altered", "index", "sequence"}
+    assert seen["rebuilt"] > 2 * seen["refused"] > 0
+
+
+BEFORE = (
+    "CREATE TABLE notes (id SERIAL PRIMARY KEY, n INT, word TEXT UNIQUE)",
+    "INSERT INTO notes (n, word) VALUES (NULL, 'a'), (-2, 'b'), (3, 'c')",
+    "CREATE TABLE dropped (id INT PRIMARY KEY)",
+    "INSERT INTO dropped VALUES (1), (2)",
+)
+AFTER = (
+    "ALTER TABLE notes ADD lost INT DEFAULT 7",
+    "UPDATE notes SET n = 5, word = word || '!'",
+    "ALTER TABLE notes ALTER n SET NOT NULL, ADD CHECK (n > 0)",
+    "CREATE INDEX by_n ON notes (n)",
+    "SELECT setval('notes_id_seq', 50000)",
+    "ALTER TABLE notes ALTER n TYPE BIGINT",
+    "DROP TABLE dropped",
+    "ALTER TABLE notes RENAME TO dropped",
+)
+
+
+def _lagging(constants: Constants, later: tuple[str, ...]) -> tuple[Simulation, DiskCopy, Survivor]:
+    """n1 gets the `later` statements in all shards, but has stopped receiving the log of c3."""
+    simulation = Simulation(0, "calm", constants=constants)
+    with closing(simulation.cluster) as cluster:
+        for statements in (BEFORE, later):
+            for sql in statements:
+                simulation._until_committed([("schema", [sql])], node=2)
+            cluster.run(3 * SECOND)
+            cluster.network_faults.cut_logs = {(other, 1, ids.group_code("c3")) for other in (2, 3)}
+            cluster.run(3 * SECOND)
+        copy = DiskCopy(cluster.nodes[1], random.Random(0))
+    return simulation, copy, Survivor(1, cluster.cluster_identity, copy.point, copy.records, copy.stores)
+
+
+def test_later_schema_changes_leave_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", 0)
+    monkeypatch.setattr(spilling, "SPILL_ROWS", 0)
+    simulation, copy, survivor = _lagging(Constants(), AFTER)
+    with serving_alone(copy, survivor.rebuild(0, SKIPPED), simulation) as run:
+        for sql, rows in {
+            "ALTER TABLE notes ADD fresh INT DEFAULT 8": [],
+            "CREATE INDEX by_n ON notes (n)": [],
+            "SELECT * FROM notes ORDER BY id": [[1, None, "a", 8], [2, -2, "b", 8], [3, 3, "c", 8]],
+            "SELECT id FROM notes WHERE word = 'b'": [[2]],
+            "INSERT INTO notes (n, word) VALUES (-1, 'a!') RETURNING id": [[50_001 + SKIPPED]],
+            "SELECT * FROM dropped ORDER BY id": [[1], [2]],
+        }.items():
+            assert run([("schema", [sql])]).results[0].rows == rows
+
+
+def test_a_point_whose_history_is_gone_is_refused() -> None:
+    _, copy, survivor = _lagging(Constants(history_kept_ms=1_000, watermark_every_ms=300), ("DELETE FROM notes",))
+    with closing(copy.stores), pytest.raises(Unrecoverable, match="keeps no history that old"):
+        survivor.rebuild(0, SKIPPED)
+
+
+def _newest_commits(copy: DiskCopy) -> list[int]:
+    return [copy.stores.open(name).watermarks.largest_ts for name in copy.stores.durable if name > SYSTEM_SHARD]
+
+
+def _ignore_coordinators(self: RecoveryPoints, message: Any, on_closed: Any = RecoveryPoints.on_closed) -> None:
+    on_closed(self, replace(message, slot=0) if message.shard[0] == "c" else message)
+
+
+NAIVE = {
+    "it keeps all that the replicas have": (
+        DiskCopy,
+        "choose_point",
+        lambda copy: RecoveryPoint(max(_newest_commits(copy), default=0)),
+    ),
+    "it takes the last commit of the slowest shard": (
+        DiskCopy,
+        "choose_point",
+        lambda copy: RecoveryPoint(min(_newest_commits(copy), default=0)),
+    ),
+    "it trusts the stores without their logs": (
+        DiskCopy,
+        "choose_point",
+        lambda copy: RecoveryPoint(recovery_point_in(copy.records).ts),
+    ),
+    "it does not wait for the decisions": (RecoveryPoints, "on_closed", _ignore_coordinators),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", NAIVE)
+def test_a_naive_choice_of_the_point_fails(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(*NAIVE[way])
+    with pytest.raises(Violation, match="prefix"):
+        [Disasters(seed, "calm").check() for seed in range(10)]
