@@ -1,6 +1,6 @@
 """`python -m benchmarks.history` fills a history with 5 million samples, and times its pages in Chromium.
 
-It fails if a page takes a second or more. DATABASE_URL may name an empty PostgreSQL database to use instead of SQLite.
+It fails if a page takes a second or more.
 """
 
 from __future__ import annotations

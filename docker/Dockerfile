@@ -29,7 +29,7 @@ RUN .venv/bin/python -m nodes.compile
 FROM base AS txstore
 # The data volumes inherit the owner of this directory.
 RUN useradd --system --uid 10001 --user-group --no-create-home --shell /usr/sbin/nologin txstore && \
-    install -d -o txstore -g txstore -m 0700 /var/lib/txstore
+    install -d -o txstore -g txstore -m 0700 /var/lib/txstore /var/lib/txstore-django
 WORKDIR /opt/txstore
 COPY --from=build /opt/txstore/.venv .venv
 COPY manage.py LICENSE ./

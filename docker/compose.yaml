@@ -1,4 +1,4 @@
-# Runs three nodes, the web and SQL servers, a Celery worker and beat, Redis as the broker and PostgreSQL for Django.
+# Runs three nodes, the web and SQL servers, a Celery worker and beat, and Redis as the broker.
 #
 #   sh docker/secrets.sh
 #   docker compose -f docker/compose.yaml build
@@ -50,13 +50,14 @@ x-front: &front
   stop_signal: SIGTERM
   stop_grace_period: 15s
   networks: [store, front]
-  secrets: [django-secret-key, database-url, broker-url]
+  secrets: [django-secret-key, broker-url]
+  volumes: [&django-data "django-data:/var/lib/txstore-django"]
   environment: &front-environment
     # The archiver writes the backups, the worker checks them, and the web server shows them.
     TXSTORE_BACKUPS: ${TXSTORE_BACKUPS:-}
     TXSTORE_NODES_AT: *nodes-at
     TXSTORE_PUBLIC_URL: ${TXSTORE_PUBLIC_URL:-}
-    DATABASE_URL_FILE: /run/secrets/database-url
+    TXSTORE_HOME: /var/lib/txstore-django
     TXSTORE_BROKER_URL_FILE: /run/secrets/broker-url
 
 # `docker compose --profile monitoring up` also starts the services that have these settings.
@@ -88,15 +89,13 @@ services:
     build: {context: .., dockerfile: docker/Dockerfile}
     pull_policy: build
     command: [python, manage.py, prepare]
-    secrets: [admin-password, django-secret-key, database-url, broker-url]
+    secrets: [admin-password, django-secret-key, broker-url]
     restart: "no"
-    depends_on:
-      postgres: {condition: service_healthy}
 
   web:
     <<: *front
     command: [python, -m, txstore.server.web, --address, 0.0.0.0]
-    secrets: [api-token, cluster-secret, django-secret-key, database-url, broker-url, alertmanager-password]
+    secrets: [api-token, cluster-secret, django-secret-key, broker-url, alertmanager-password]
     networks: [store, front, monitoring]
     environment:
       <<: *front-environment
@@ -109,7 +108,7 @@ services:
       OTEL_TRACES_SAMPLER: ${OTEL_TRACES_SAMPLER:-parentbased_traceidratio}
       OTEL_TRACES_SAMPLER_ARG: ${OTEL_TRACES_SAMPLER_ARG:-1}
     ports: ["127.0.0.1:${TXSTORE_WEB_PORT:-8000}:8000"]
-    volumes: ["backups:/var/lib/txstore"]
+    volumes: [*django-data, "backups:/var/lib/txstore"]
     depends_on:
       prepare: {condition: service_completed_successfully}
     healthcheck:
@@ -122,7 +121,7 @@ services:
   sql:
     <<: *front
     command: [python, -m, txstore.server.pgwire, --address, 0.0.0.0]
-    secrets: [cluster-secret, django-secret-key, database-url, broker-url]
+    secrets: [cluster-secret, django-secret-key, broker-url]
     environment: {<<: *front-environment, TXSTORE_SQL_PORT: "5433"}
     ports: ["127.0.0.1:${TXSTORE_SQL_PORT:-5433}:5433"]
     depends_on:
@@ -139,11 +138,11 @@ services:
     command: [python, -m, celery, --app, txstore.celery, worker, --pool=threads, --concurrency=4, --without-gossip,
               --without-mingle]
     # The worker executes the admin's operations. Without operator-secret, only `manage.py cluster` can run them.
-    secrets: [cluster-secret, operator-secret, django-secret-key, database-url, broker-url]
+    secrets: [cluster-secret, operator-secret, django-secret-key, broker-url]
     environment:
       <<: *front-environment
       TXSTORE_SERVERS: http://web:8000,postgresql://sql:5433
-    volumes: ["backups:/var/lib/txstore"]
+    volumes: [*django-data, "backups:/var/lib/txstore"]
     # The nodes are named so that they stop later. A running task would else wait for them until its timeout.
     depends_on: &after-broker
       prepare: {condition: service_completed_successfully}
@@ -160,13 +159,13 @@ services:
   beat:
     <<: *front
     command: [python, -m, celery, --app, txstore.celery, beat, --pidfile=]
-    secrets: [cluster-secret, django-secret-key, database-url, broker-url]
+    secrets: [cluster-secret, django-secret-key, broker-url]
     depends_on: *after-broker
 
   archiver:
     <<: *front
     command: [python, -m, txstore.server.backups]
-    secrets: [cluster-secret, django-secret-key, database-url, broker-url]
+    secrets: [cluster-secret, django-secret-key, broker-url]
     volumes: ["backups:/var/lib/txstore"]
 
   redis:
@@ -186,28 +185,6 @@ services:
       interval: 15s
       timeout: 5s
       start_period: 30s
-      start_interval: 1s
-
-  postgres:
-    image: postgres:15-bookworm
-    environment:
-      POSTGRES_USER: txstore
-      POSTGRES_DB: txstore
-      POSTGRES_PASSWORD_FILE: /run/secrets/postgres-password
-    # SIGINT requests a fast shutdown, which does not wait for connected clients.
-    stop_signal: SIGINT
-    stop_grace_period: 60s
-    shm_size: 128mb
-    restart: unless-stopped
-    logging: *logging
-    networks: [front]
-    secrets: [postgres-password]
-    volumes: ["postgres-data:/var/lib/postgresql/data"]
-    healthcheck:
-      test: [CMD, pg_isready, --quiet, --host=postgres, --username=txstore, --dbname=txstore]
-      interval: 15s
-      timeout: 5s
-      start_period: 60s
       start_interval: 1s
 
   prometheus:
@@ -268,7 +245,7 @@ volumes:
   n2-data: {}
   n3-data: {}
   backups: {}
-  postgres-data: {}
+  django-data: {}
   prometheus-data: {}
   alertmanager-data: {}
   grafana-data: {}
@@ -280,10 +257,8 @@ secrets:
   cluster-secret: {file: secrets/cluster-secret}
   operator-secret: {file: secrets/operator-secret}
   django-secret-key: {file: secrets/django-secret-key}
-  postgres-password: {file: secrets/postgres-password}
   redis-password: {file: secrets/redis-password}
   alertmanager-password: {file: secrets/alertmanager-password}
   grafana-password: {file: secrets/grafana-password}
-  database-url: {file: secrets/database-url}
   broker-url: {file: secrets/broker-url}
   redis.conf: {file: secrets/redis.conf}

@@ -51,11 +51,10 @@ issue node-secret node serverAuth,clientAuth
 issue cluster-secret client clientAuth
 issue operator-secret operator clientAuth
 
-for name in api-token admin-password django-secret-key postgres-password redis-password \
+for name in api-token admin-password django-secret-key redis-password \
     alertmanager-password grafana-password; do
     make "$name" "$(random)"
 done
-make database-url "postgres://txstore:$(cat "$folder/postgres-password")@postgres:5432/txstore"
 make broker-url "redis://:$(cat "$folder/redis-password")@redis:6379/0"
 # Redis writes nothing to disk, because a lost message is only a check that is due again in seconds.
 make redis.conf "requirepass $(cat "$folder/redis-password")

@@ -9,6 +9,7 @@ request. A slow cluster therefore does not get one request per check.
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
@@ -25,11 +26,12 @@ from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.samples import Sample
 
-STATUS_TIMEOUT_S = 3.0
+STATUS_TIMEOUT_S, OWN_NODE_TIMEOUT_S = 3.0, 2.2
 FRESH_S = 0.5
 
 _last: dict[str, Any] | None = None
 _answered_at = time.monotonic()
+_is_own_node_up = True
 _pair: tuple[int, int] | None = None
 Result = TypeVar("Result")
 
@@ -51,8 +53,12 @@ class CachedCall(Generic[Result]):
 
 
 def cluster() -> Cluster:
-    """Returns this process's client from the function in STORE_CLIENT. Raises Unavailable without a cluster."""
-    client: Cluster = import_string(settings.STORE_CLIENT)()
+    """Returns this process's client from the function in STORE_CLIENT. Raises Unavailable without a cluster.
+
+    A host prefers its own node. That answers at once even if the host is cut off, and a broken link between two nodes
+    shows in each status instead of in some."""
+    is_own = settings.HOST_NODE and _is_own_node_up
+    client: Cluster = import_string(settings.OWN_NODE_CLIENT if is_own else settings.STORE_CLIENT)()
     return client
 
 
@@ -77,11 +83,23 @@ def _fetch_status() -> StatusPoll:
     global _last, _answered_at
     requested_at = time.monotonic()
     try:
-        status = cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
+        status = _ask_for_status()
     except StoreError as error:
         return StatusPoll(None, str(error), time.monotonic() - _answered_at, _last)
     _last, _answered_at = status, requested_at
     return StatusPoll(status, last=status)
+
+
+def _ask_for_status() -> dict[str, Any]:
+    global _is_own_node_up
+    if settings.HOST_NODE and _is_own_node_up:
+        with suppress(StoreError):
+            return cluster().status(wide=True, timeout=OWN_NODE_TIMEOUT_S)
+        _is_own_node_up = False
+    found = cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)
+    if settings.HOST_NODE:
+        _is_own_node_up = any(each["up"] and each["node"] == settings.HOST_NODE for each in found["nodes"])
+    return found
 
 
 _status, _node_samples = CachedCall(_fetch_status), CachedCall(_fetch_samples)
@@ -96,7 +114,7 @@ def canary() -> CanaryResult:
     """Runs one canary transaction now."""
     global _pair
     try:
-        prober = Canary(cluster(), _pair)
+        prober = Canary(cluster(), _pair, settings.HOST_NODE)
         result = prober.run()
         _pair = prober.pair
     except StoreError as error:

@@ -15,6 +15,7 @@ from django.db import models
 from monitoring.checks import states
 from monitoring.checks.rules import ADVICE, ALERT_TITLES, CLUSTER, TITLES
 
+IDS_PER_HOST = 10**7  # the ids of a host's alerts and events begin at its node's number times this
 STATE_CHOICES = [(state, state) for state in states.STATES]
 
 

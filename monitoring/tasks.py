@@ -13,7 +13,7 @@ from django.conf import settings
 from django.utils import timezone
 from kombu.exceptions import OperationalError
 
-from monitoring import collect, scrapes
+from monitoring import collect, peers, scrapes
 from monitoring.alerts import dispatch, lifecycle, webhooks
 from monitoring.checks.schedule import CHECK_TASK, SELFCHECK_TASK
 from monitoring.export import collectors
@@ -30,6 +30,7 @@ logger = logging.getLogger(__name__)
 _checking = threading.Lock()
 
 MAX_NOTIFY_RETRIES, MAX_NOTIFY_BACKOFF_S = 12, 600
+INVARIANTS_LEASE_S = 30.0
 REDELIVERY_WINDOW = timedelta(days=1)
 
 
@@ -42,7 +43,8 @@ def run_check(self: Task, name: str, **thresholds: Any) -> None:
 @shared_task(name="monitoring.run_invariants")
 def run_invariants() -> None:
     """Checks the declared invariants that are due, and searches for the transactions that broke them."""
-    checking.run()
+    if peers.has_turn("invariants", INVARIANTS_LEASE_S):
+        checking.run()
 
 
 @shared_task(name="monitoring.scrape")
@@ -63,22 +65,26 @@ def copy_statistics() -> None:
 def send_alerts() -> None:
     """Delivers the notifications that are due."""
     dispatch.run(timezone.now())
+    _queue_notifications(results.copy_from_peers())
 
 
 @shared_task(name="monitoring.thin")
 def prune() -> None:
     """Deletes expired records and downsamples older ones."""
     record.prune(timezone.now())
-    lifecycle.prune(timezone.now())
     results.prune(timezone.now())
     usage.prune(timezone.now())
     store.prune()
+    with suppress(StoreError):  # silences are in the store, and the next run tries again
+        lifecycle.prune(timezone.now())
 
 
 @shared_task(name=SELFCHECK_TASK, bind=True)
 def selfcheck(self: Task, **options: Any) -> None:
     """Runs a self-check, stores its verdicts and reports its events. Only one runs at a time, so that threads remain
     for the checks."""
+    if not results.has_turn():
+        return
     if not _checking.acquire(blocking=False):
         logger.warning("a self-check was skipped, because another one is running")
         return

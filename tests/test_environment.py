@@ -30,19 +30,20 @@ def data_dir(tmp_path: Path) -> DataDir:
 
 
 def database(data_dir: DataDir, url: str) -> dict[str, Any]:
-    return environment.database({"DATABASE_URL": url}, data_dir)
+    return environment.former_database({"DATABASE_URL": url})
 
 
 @pytest.mark.parametrize("variables", [{}, {"DATABASE_URL": "", "TXSTORE_BROKER_URL": "", "TXSTORE_NOTIFY_URL": ""}])
 def test_the_database_and_the_broker_are_in_the_data_dir_by_default(data_dir, variables):
-    assert environment.database(variables, data_dir)["NAME"] == data_dir.database_file
+    assert environment.former_database(variables) is None
+    assert environment.database(data_dir)["NAME"] == data_dir.database_file
     broker = environment.broker(variables, data_dir)
     assert broker["transport_options"]["data_folder_in"] == str(data_dir.broker / "queue")
     assert environment.notify_url(variables) == ""
 
 
 def test_several_processes_can_write_to_the_sqlite_file(data_dir):
-    options = environment.database({}, data_dir)["OPTIONS"]
+    options = environment.database(data_dir)["OPTIONS"]
     assert options["transaction_mode"] == "IMMEDIATE"
     assert options["timeout"] >= 20
 
@@ -53,13 +54,7 @@ def test_a_database_url_is_parsed(data_dir):
     assert [found[key] for key in ("USER", "PASSWORD", "HOST", "PORT", "NAME")] == [
         "django", "p@ss", "db.example", 5433, "front",
     ]  # fmt: skip
-    assert found["OPTIONS"] == {"connect_timeout": 5, "sslmode": "require"}
-
-
-def test_the_pool_is_optional(data_dir):
-    assert database(data_dir, "postgresql://h/d?pool=true")["OPTIONS"]["pool"]["max_size"] == environment.MAX_POOL_SIZE
-    assert "pool" not in database(data_dir, "postgresql://h/d?pool=false")["OPTIONS"]
-    assert database(data_dir, "postgresql://h/d?conn_max_age=60")["CONN_MAX_AGE"] == 60
+    assert found["OPTIONS"] == {"connect_timeout": 5, "sslmode": "require", "pool": False}
 
 
 @pytest.mark.parametrize(
@@ -73,8 +68,6 @@ def test_the_pool_is_optional(data_dir):
         (f"postgres://django:{SECRET}@h:port/d", "cannot be read"),
         (f"postgres://django:{SECRET}@h:99999/d", "cannot be read"),
         (f"postgres://django:{SECRET}@[h/d", "cannot be read"),
-        ("postgres://h/d?pool=perhaps", "pool in DATABASE_URL must be true or false"),
-        ("postgres://h/d?pool=true&conn_max_age=60", "pool and conn_max_age"),
     ],
 )
 def test_an_invalid_database_url_is_refused_without_showing_its_password(data_dir, url, message):

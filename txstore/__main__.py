@@ -11,6 +11,7 @@ import sys
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line
 
+from txstore.errors import StoreError
 from txstore.server.config import shared_settings
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
@@ -31,7 +32,7 @@ def run() -> None:
     try:
         os.environ.update(shared_settings.defaults(DataDir.from_env(), os.environ))
         execute_from_command_line(sys.argv)
-    except (ImproperlyConfigured, DataDirError) as error:
+    except (ImproperlyConfigured, DataDirError, StoreError) as error:
         _fail(str(error))
     except ModuleNotFoundError as error:
         if error.name is None or error.name.partition(".")[0] in PACKAGES:

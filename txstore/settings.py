@@ -1,7 +1,7 @@
 """Django's settings. Machine-specific values come from the data directory (`txstore/server/config/data_dir.py`) and the
 environment.
 
-Django's database holds only users, sessions and monitoring data. The store is reached through `txstore.client`.
+Django's database holds this host's monitoring data, and a replica of the users and rules (`txstore/server/state/`).
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ DATA_DIR = DataDir.from_env()
 HOST = DATA_DIR.host()
 environment.validate_addresses(DATA_DIR.nodes_at)
 ENVIRONMENT = with_secret_files(os.environ)
+
+HOST_NODE = _host.node if (_host := DATA_DIR.host()) else 0
 
 SECRET_KEY = DATA_DIR.django_secret_key()
 DEBUG = False
@@ -58,6 +60,7 @@ MIDDLEWARE = [
     "django.middleware.security.SecurityMiddleware",
     "txstore.server.web.middleware.SecurityHeaders",
     "whitenoise.middleware.WhiteNoiseMiddleware",
+    "txstore.server.web.middleware.SharedState",
     "txstore.server.web.middleware.Sessions",
     "django.middleware.common.CommonMiddleware",
     "txstore.server.web.middleware.Csrf",
@@ -85,7 +88,10 @@ TEMPLATES = [
     },
 ]
 
-DATABASES = {"default": environment.database(ENVIRONMENT, DATA_DIR)}
+DATABASES = {"default": environment.database(DATA_DIR)}
+FORMER_DATABASE = environment.former_database(ENVIRONMENT)
+if HOST_NODE:
+    SESSION_ENGINE = "txstore.server.state.sessions"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 PASSWORD_HASHERS = ["txstore.server.accounts.hashing.Hasher"]
@@ -116,6 +122,7 @@ BACKUPS = environment.backups(ENVIRONMENT)
 # The monitoring app reaches the cluster, the registered databases, the backups, the servers and the receivers of
 # alerts through these settings.
 STORE_CLIENT = "txstore.server.store.cluster"
+OWN_NODE_CLIENT = "txstore.server.store.own_node"
 DATABASE_CONDITIONS = "txstore.server.databases.health.conditions"
 BACKUP_CONDITION = "txstore.server.backups.status.backup_status"
 SERVER_PROBES = "txstore.server.worker.probes.probe_servers"

@@ -9,6 +9,7 @@ from monitoring.checks.rules import ALERT_TITLES
 from monitoring.checks.states import FAIL, WARN
 
 SEVERITIES = {WARN: "warning", FAIL: "critical"}
+ABOUT_OWN_HOST = ("watch", "server_answers")  # so no other host can report the same
 EVIDENCE = {
     "in_doubt_age": "/admin/in-doubt/",
     "databases": "/admin/in-doubt/",

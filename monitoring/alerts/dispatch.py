@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from django.conf import settings
 
-from monitoring.alerts import alertmanager, lifecycle, mail, webhooks
+from monitoring.alerts import acknowledgements, alertmanager, lifecycle, mail, webhooks
 from monitoring.alerts.muting import Muter
 from monitoring.checks.rules import WATCHDOG
 from monitoring.checks.schedule import schedules
@@ -53,6 +53,7 @@ def run(now: datetime) -> None:
         due = channel.due(Muter(now), now)
         if due and _take_lease(receiver, now):
             _deliver(receiver, channel, due, now)
+    acknowledgements.copy_from_peers(now)
 
 
 def _take_lease(receiver: Receiver, now: datetime) -> bool:

@@ -9,7 +9,8 @@ from datetime import datetime, timedelta
 from django.conf import settings
 from django.core.mail import send_mail
 
-from monitoring.alerts.catalog import links
+from monitoring import peers
+from monitoring.alerts.catalog import ABOUT_OWN_HOST, links
 from monitoring.alerts.muting import Muter
 from monitoring.alerts.webhooks import DeliveryError
 from monitoring.checks.states import FAIL
@@ -45,17 +46,30 @@ def _needs_mail(alert: Alert, now: datetime) -> bool:
 
 
 def send(alerts: Sequence[Alert], now: datetime) -> None:
-    """Sends one mail about the alerts. Raises DeliveryError if the mail server does not accept it."""
+    """Sends one mail about the alerts that no other host has just reported. Raises DeliveryError."""
+    newest_last = sorted(alerts, key=lambda each: each.pk)
+    with peers.sending({_topic(each): each.status for each in newest_last}) as ours:
+        if ours:
+            _send_mail([each for each in alerts if _topic(each) in ours])
+    for status in {each.status for each in alerts}:
+        ids = [each.pk for each in alerts if each.status == status]
+        Alert.objects.filter(pk__in=ids).update(mailed=status, mailed_at=now)
+
+
+def _topic(alert: Alert) -> str:
+    return f"mail {alert.check_name} {alert.subject} {settings.HOST_NODE if alert.check_name in ABOUT_OWN_HOST else ''}"
+
+
+def _send_mail(alerts: Sequence[Alert]) -> None:
     more = f" (and {len(alerts) - 1} more)" if len(alerts) > 1 else ""
     subject = " ".join(f"[txstore] {alerts[0].status.upper()} {alerts[0]}{more}".split())
     body = "\n\n".join([*map(_paragraph, alerts[:MAX_LISTED]), f"All alerts: {settings.PUBLIC_URL}/admin/alerts/\n"])
+    if settings.HOST_NODE:
+        body += f"The host of n{settings.HOST_NODE} has sent this mail.\n"
     try:
         send_mail(subject, body, None, settings.MAIL_TO)
     except OSError as error:  # The errors of smtplib are among them.
         raise DeliveryError(f"{settings.EMAIL_HOST}:{settings.EMAIL_PORT} did not accept the mail: {error}") from error
-    for status in {each.status for each in alerts}:
-        ids = [each.pk for each in alerts if each.status == status]
-        Alert.objects.filter(pk__in=ids).update(mailed=status, mailed_at=now)
 
 
 def _paragraph(alert: Alert) -> str:

@@ -6,8 +6,10 @@ An event is reported if it leads to or from `warn` or `fail`. The receiver may g
 *Left out*: the retries (`monitoring/tasks.py`).
 """
 
+import threading
+from collections import defaultdict
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import Any
 
@@ -15,7 +17,8 @@ import msgspec
 from django.conf import settings
 from django.utils import timezone
 
-from monitoring.alerts.catalog import links
+from monitoring import peers
+from monitoring.alerts.catalog import ABOUT_OWN_HOST, links
 from monitoring.alerts.muting import Muter
 from monitoring.checks.rules import ADVICE
 from monitoring.checks.states import is_bad
@@ -24,6 +27,9 @@ from txstore.http_client import post_json
 
 TIMEOUT_S = 5.0
 MAX_LOOKBACK = 100  # events of one subject
+ORDERED_WITHIN = timedelta(hours=1)
+
+_subject_locks = defaultdict[tuple[str, str], threading.Lock](threading.Lock)
 
 
 class DeliveryError(Exception):
@@ -36,20 +42,25 @@ def should_notify(before: str, after: str) -> bool:
 
 def notify(id: int) -> None:
     """Reports an event, unless it is muted or has been reported. Raises DeliveryError if that fails."""
-    unsent, now = HealthEvent.objects.filter(pk=id, notified_at=None, is_muted=False), timezone.now()
-    if not settings.NOTIFY_URL or (event := unsent.first()) is None:
+    if not settings.NOTIFY_URL or (event := HealthEvent.objects.filter(pk=id).first()) is None:
         return
-    if _is_muted(event, now):
-        unsent.update(is_muted=True)
-    else:
-        send([event], now)
+    # Earlier events that wait for a retry go first, or else an alert could arrive after its end.
+    unsent, now = _of_subject(event).filter(pk__lte=id, notified_at=None, is_muted=False), timezone.now()
+    with _subject_locks[event.check_name, event.subject]:
+        for each in unsent.filter(at__gt=event.at - ORDERED_WITHIN).order_by("id"):
+            if not should_notify(each.before, each.after):
+                continue
+            if _is_muted(each, now):
+                unsent.filter(pk=each.pk).update(is_muted=True)
+            else:
+                send([each], now)
 
 
 def _is_muted(event: HealthEvent, now: datetime) -> bool:
     """The end of an alert is muted only if all of the alert was."""
     if is_bad(event.after):
         return bool(Muter(now).reason(event.check_name, event.subject))
-    earlier = HealthEvent.objects.filter(check_name=event.check_name, subject=event.subject, pk__lt=event.pk)
+    earlier = _of_subject(event).filter(pk__lt=event.pk)
     period = list(takewhile(lambda each: is_bad(each.after), earlier[:MAX_LOOKBACK]))
     return 0 < len(period) < MAX_LOOKBACK and all(each.is_muted for each in period)
 
@@ -64,14 +75,29 @@ def due(muter: Muter, now: datetime) -> list[HealthEvent]:
 def send(events: Sequence[HealthEvent], now: datetime) -> None:
     """Posts the events one by one. Raises DeliveryError at the first one that is not accepted."""
     for event in events:
-        post(settings.NOTIFY_URL, payload(event))
+        news = _shared_news(event)
+        with peers.sending(news) as ours:
+            if ours or not news:
+                post(settings.NOTIFY_URL, payload(event))
         HealthEvent.objects.filter(pk=event.pk).update(notified_at=now, is_muted=False)
+
+
+def _shared_news(event: HealthEvent) -> dict[str, str]:
+    """An outdated event, as after a cut, must not stand in for a new one elsewhere."""
+    if event.check_name in ABOUT_OWN_HOST or _of_subject(event).filter(pk__gt=event.pk).exists():
+        return {}
+    return {f"webhook {event.check_name} {event.subject}": event.after}
+
+
+def _of_subject(event: HealthEvent) -> Any:
+    return HealthEvent.objects.filter(check_name=event.check_name, subject=event.subject)
 
 
 def payload(event: HealthEvent) -> dict[str, Any]:
     """Returns the webhook's body. `at` is encoded as ISO 8601 in UTC."""
     return {
         "id": event.pk,
+        **({"host": f"n{settings.HOST_NODE}"} if settings.HOST_NODE else {}),
         "check": event.check_name,
         "subject": event.subject,
         "at": event.at,

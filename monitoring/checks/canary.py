@@ -1,6 +1,6 @@
 """Runs the canary: a real transaction over two shards, followed by a snapshot of its table.
 
-The table has exactly ROWS rows. Each probe adds one to a row and subtracts one from a row on another shard, so a
+Each host has ROWS own rows. Each probe adds one to a row and subtracts one from a row on another shard, so a
 snapshot whose sum is not zero has seen half a transaction. Replies reveal each row's shard. With a single user shard,
 both rows are on it.
 
@@ -24,7 +24,7 @@ ROWS = 8
 BUDGET_S, STEP_S = 8.0, 3.0
 TABLE_EXISTS = "42P07"
 
-INSERT_ROWS = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"({id}, 0)" for id in range(1, ROWS + 1))
+INSERT_ROWS = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"(${at}, 0)" for at in range(1, ROWS + 1))
 UPDATE_ROW = f"UPDATE {TABLE} SET turns = turns + $1 WHERE id = $2"
 SELECT_ROW = f"SELECT turns FROM {TABLE} WHERE id = $1"
 SUM = f"SELECT sum(turns) FROM {TABLE}"
@@ -33,7 +33,8 @@ SUM = f"SELECT sum(turns) FROM {TABLE}"
 class Canary:
     """One thread uses a Canary. `pair` has two rows on different shards, and can be passed to the next Canary."""
 
-    def __init__(self, cluster: Cluster, pair: tuple[int, int] | None = None) -> None:
+    def __init__(self, cluster: Cluster, pair: tuple[int, int] | None = None, host: int = 0) -> None:
+        self._rows = list(range(host * ROWS + 1, (host + 1) * ROWS + 1))
         self.pair = pair
         self._cluster = cluster
         self._ends_at = time.monotonic() + BUDGET_S
@@ -77,24 +78,25 @@ class Canary:
 
     def _find_pair(self) -> tuple[int, int]:
         """Returns two rows on different shards, or the first two if all are on one."""
-        shard_of_first = self._shards_of(1)
-        for row in range(2, ROWS + 1):
+        first, *others = self._rows
+        shard_of_first = self._shards_of(first)
+        for row in others:
             if self._shards_of(row) != shard_of_first:
-                return 1, row
-        return 1, 2
+                return first, row
+        return first, others[0]
 
     def _shards_of(self, row: int) -> list[str]:
         return self._submit([(SELECT_ROW, [row], 1)]).shards
 
     def _create_table(self) -> None:
         """Creates the table and its rows, unless another canary already has."""
-        for sql, kind, sqlstate in (
-            (CREATE_CANARY, StoreError, TABLE_EXISTS),
-            (INSERT_ROWS, ConstraintViolation, "23505"),
+        for sql, params, kind, sqlstate in (
+            (CREATE_CANARY, [], StoreError, TABLE_EXISTS),
+            (INSERT_ROWS, self._rows, ConstraintViolation, "23505"),
         ):
             self._ends_at = time.monotonic() + BUDGET_S
             try:
-                self._submit([(sql, [], -1)])
+                self._submit([(sql, params, -1)])
             except kind as error:
                 if error.info.sqlstate != sqlstate:
                     raise

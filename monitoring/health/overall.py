@@ -19,6 +19,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
+from django.conf import settings
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
@@ -30,6 +31,7 @@ from monitoring.health import record
 from monitoring.health.diagnosis import CheckRecord, Finding, HealthVerdict, LiveSample, diagnose
 from monitoring.models import CheckResult, HealthEvent, Heartbeat
 
+ELECTION_GRACE_S = 10.0
 LIVE_CHECKS = ("node_answers", "group_leader")  # these can be evaluated from a status alone, without thresholds
 
 
@@ -62,11 +64,24 @@ class AgeTracker:
 
 
 ages = AgeTracker()
+_served_at = float("-inf")
 
 
 def verdict(poll: rules.StatusPoll | None = None) -> HealthVerdict:
     """Evaluates the recorded results together with the cluster's current status, or with `poll`."""
     return _diagnose(poll or collect.status(), timezone.now(), schedules(), _last_results())
+
+
+def is_ready(found: HealthVerdict, poll: rules.StatusPoll) -> bool:
+    """Returns whether a load balancer should use this host. It stays ready during an election that it can take part in,
+    because otherwise the death of one host would take all of them out of service."""
+    global _served_at
+    if found.is_serving:
+        _served_at = time.monotonic()
+    elif settings.HOST_NODE and poll.status and time.monotonic() < _served_at + ELECTION_GRACE_S:
+        up = {each["node"] for each in poll.status["nodes"] if each["up"]}
+        return all(2 * len(up.intersection(each["members"])) > len(each["members"]) for each in poll.status["groups"])
+    return found.is_serving
 
 
 def health() -> dict[str, Any]:

@@ -39,6 +39,8 @@ def run() -> None:
         if lock.acquire(blocking=False):
             try:
                 work()
+            except StoreError as error:
+                logger.warning("the outcome of an invariant was not stored: %s", error)
             finally:
                 lock.release()
 

@@ -14,11 +14,13 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any
 
+import msgspec
 from django.db import transaction
 from django.utils import timezone
 
-from monitoring import collect
+from monitoring import collect, peers
 from monitoring.checks.rules import SELF_CHECK, SubjectStates
+from monitoring.checks.schedule import STALE_MIN, schedules, stale_at
 from monitoring.checks.states import FAIL, OK, UNKNOWN, WARN, CheckSample
 from monitoring.health import record
 from monitoring.models import HealthEvent, SelfCheck
@@ -60,7 +62,27 @@ def run_and_save(
     for result in results:
         if result.state == FAIL:
             logger.error("self-check: %s: %s\n%s", result.workload, result.message, "\n".join(result.anomalies))
-    return SavedRun(results, save(results, at, round((time.monotonic() - begun) * 1000), run_id, after))
+    finished = results, at, round((time.monotonic() - begun) * 1000), run_id
+    events = save(*finished, after)
+    peers.tell(SELF_CHECK, msgspec.json.encode(finished).decode())
+    return SavedRun(results, events)
+
+
+def has_turn() -> bool:
+    """One host runs the scheduled self-checks. Another takes over before their result is stale."""
+    now, row = timezone.now(), schedules().get(SELF_CHECK)
+    lifetime = ((row and stale_at(now, row)) or now + STALE_MIN) - now
+    return peers.has_turn(SELF_CHECK, lifetime.total_seconds() / 2)
+
+
+def copy_from_peers() -> list[HealthEvent]:
+    """Stores the newest run of another host, and returns the events."""
+    if (note := peers.read(SELF_CHECK)) is None:
+        return []
+    results, at, took_ms, run_id = msgspec.json.decode(note.text, type=tuple[list[WorkloadResult], datetime, int, str])
+    if at < timezone.now() - RETENTION or SelfCheck.objects.filter(run=run_id).exists():
+        return []
+    return save(results, at, took_ms, run_id)
 
 
 def _save_invalid_options(error: Exception, run_id: str) -> list[HealthEvent]:

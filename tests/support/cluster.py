@@ -43,7 +43,8 @@ LONG_ELECTION_TIMEOUT = {"election_timeout_ms": 5_000}
 DEFAULT_ELECTION_TIMEOUT = {"election_timeout_ms": Constants().election_timeout_ms}
 _DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', kind,
     CASE kind WHEN 'schema' THEN quote_ident(word) ELSE format('%I.%I', schema, word) END)
-    FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key') AND word <> 'txstore_tables'
+    FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key')
+    AND word !~ '^txstore_(tables|system_state)$'
     ORDER BY kind = 'sequence'"""
 
 
@@ -344,6 +345,7 @@ class LocalCluster:
             for each in from_all_nodes(operator.running).running:
                 operator.cancel(each.id)
             drop_everything(operator)
+            operator.execute("DROP TABLE IF EXISTS txstore_system_state")
         database = DataDir(self.directory).database_file.name
         for pattern in (f"{database}*", "logs/*", "broker/queue/*"):
             for file in self.directory.glob(pattern):

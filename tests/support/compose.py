@@ -9,9 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import psycopg
 
-from tests.support import compose_file, containers, postgres
+from tests.support import compose_file, containers
 from tests.support.rest import http_client
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
@@ -20,35 +19,17 @@ TABLE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL)"
 
 
 @contextmanager
-def django_database(directory: Path, compose: compose_file.Compose, address: str) -> Iterator[None]:
-    """Starts PostgreSQL as its image would: on the usual port, with a database whose owner has the secret password."""
-    settings = compose["services"]["postgres"]["environment"]
-    password = (directory / "secrets" / Path(settings["POSTGRES_PASSWORD_FILE"]).name).read_text().strip()
-    admin = f"host={address} port=5432 user=postgres dbname=postgres"
-    with postgres.server(f"listen_addresses={address}", "port=5432"):
-        with psycopg.connect(admin, autocommit=True) as connection:
-            connection.execute(f"CREATE ROLE {settings['POSTGRES_USER']} LOGIN PASSWORD '{password}'")
-            connection.execute(f"CREATE DATABASE {settings['POSTGRES_DB']} OWNER {settings['POSTGRES_USER']}")
-            hba_file = Path(connection.execute("SHOW hba_file").fetchone()[0])
-            hba_file.write_text("host all postgres 127.0.0.0/8 trust\nhost all all 127.0.0.0/8 scram-sha-256\n")
-            connection.execute("SELECT pg_reload_conf()")
-        yield
-
-
-@contextmanager
 def compose_up(directory: Path, compose: compose_file.Compose, *excluded: str) -> Iterator[containers.Containers]:
     """Starts the services in order. At the end, each must stop on its own signal, with 0."""
     containers.make_secrets(directory)
     built = os.environ.get("TXSTORE_IMAGE")
     root = containers.Image(directory / "image", Path(built) if built else None)
-    started = containers.Containers(directory, compose, root, ["postgres", *excluded])
-    codes: dict[str, int] = {}
-    with django_database(directory, compose, started.address("postgres")):
-        try:
-            started.start()
-            yield started
-        finally:
-            codes = started.stop()
+    started = containers.Containers(directory, compose, root, list(excluded))
+    try:
+        started.start()
+        yield started
+    finally:
+        codes = started.stop()
     failed = {name: (code, started[name].log_tail()) for name, code in codes.items() if code}
     assert not failed, failed
 

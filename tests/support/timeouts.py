@@ -18,6 +18,8 @@ _CONSTANTS = (
     ("txstore.client.transaction", "ROLLBACK_TIMEOUT_S"),
     ("txstore.server.config.api_settings", "REDIS_TIMEOUT_S"),
     ("txstore.server.pgwire.settings", "OUTCOME_MARGIN_MS"),
+    ("txstore.server.state.remote", "QUICK_TIMEOUT_S"),
+    ("txstore.server.state.remote", "TIMEOUT_S"),
 )
 _DEFAULTS = {(module, name): getattr(import_module(module), name) for module, name in _CONSTANTS}
 

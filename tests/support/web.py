@@ -68,9 +68,7 @@ class WebServer:
     def prepare(self) -> None:
         """Prepares Django's database. A new data directory gets a copy of a prepared one, which saves seconds in each
         test."""
-        if self._environment.get("DATABASE_URL"):
-            self.manage("prepare")
-        elif not self._data_dir.database_file.exists():
+        if not self._data_dir.database_file.exists():
             for name, content in _prepared_files(self._environment["DJANGO_SETTINGS_MODULE"]).items():
                 (self._data_dir.path / name).write_bytes(content)
 

@@ -1,4 +1,4 @@
-"""Defines the store's permissions, the log of operations, the worker's commands, SQL passwords, and services."""
+"""Defines the store's permissions, the log of operations, the worker's commands, credentials, and services."""
 
 from django.conf import settings
 from django.db import models
@@ -69,6 +69,45 @@ class SqlPassword(models.Model):
 
     def __str__(self) -> str:
         return f"the SQL password of user {self.pk}"
+
+
+class AdminToken(models.Model):
+    """The only row carries the file `api-token` to the other hosts, and into backups."""
+
+    encrypted = models.TextField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return "the admin token"
+
+
+class EndedSession(models.Model):
+    """Records a log-out (txstore/server/state/sessions.py)."""
+
+    id = models.CharField(max_length=32, primary_key=True)
+    at = models.DateTimeField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"session {self.pk}"
+
+
+class ReplicaState(models.Model):
+    """The only row says which shared rows this database has (txstore/server/state/replica.py). `migrations` counts the
+    migrations whose rows have reached the store."""
+
+    head = models.TextField()
+    migrations = models.PositiveIntegerField()
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return "the state of the replica"
 
 
 class ServiceInstance(models.Model):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import suppress
+from functools import cache
 from typing import TYPE_CHECKING
 
 from django.conf import settings
@@ -40,6 +41,14 @@ def cluster() -> Cluster:
     if _cluster is None:
         raise Unavailable(f"this data directory has no cluster yet: start it with `{UP}`")
     return _cluster
+
+
+@cache
+def own_node() -> Cluster:
+    """Returns a client that uses only this host's node. The data directory must be that of a host."""
+    host = settings.DATA_DIR.host()
+    loopback = "[::1]" if ":" in host.address else "127.0.0.1"  # this works without a network and without DNS
+    return Cluster.connect(f"{loopback}:{host.node_port}", secret=settings.DATA_DIR.cluster_secret_file)
 
 
 def on_behalf_of(user: AbstractBaseUser) -> Cluster:

@@ -132,14 +132,13 @@ def test_a_credential_is_replaced_in_the_containers_while_they_run(services):
 
 @pytest.mark.long
 def test_the_admin_can_log_in_with_the_generated_password(services):
-    """Django's users live in PostgreSQL: `prepare` has made the tables and the user there."""
     password = (services.directory / "secrets" / "admin-password").read_text().strip()
     script = (
         "import django; django.setup(); from django.contrib.auth import authenticate; from django.db import connection;"
         f"print(connection.vendor, authenticate(username='admin', password='{password}'))"
     )
     done = services["web"].run(["python", "-c", script])
-    assert done.stdout.split() == ["postgresql", "admin"], done.stderr
+    assert done.stdout.split() == ["sqlite", "admin"], done.stderr
     assert api_request(services, "GET", "/admin/login/")[0] == 200
 
 
@@ -185,7 +184,7 @@ def missing_leader(cluster: Cluster) -> str:
         ("n3", "restart", "no", "n3: restart is 'no'"),
         ("prepare", "restart", "always", "prepare: restart is 'always'"),
         ("n1", "volumes", ["elsewhere:/var/lib/txstore"], "n1: elsewhere is none of volumes"),
-        ("web", "secrets", [], "web: names the secret database-url, and is not given it"),
+        ("web", "secrets", [], "web: names the secret broker-url, and is not given it"),
         ("web", "secrets", ["cluster-secret", "operator-secret"], "web: operator-secret is missing, or not for it"),
         ("n1", "secrets", [], "n1: node-secret is missing, or not for it"),
         ("redis", "healthcheck", {}, "worker: waits for redis, which has no health check"),

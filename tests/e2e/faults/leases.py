@@ -20,7 +20,6 @@ from tests.support.processes import die_with_parent
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.server.worker.election import NAME
 
 TTL_S, TIMEOUT_S = 0.5, 60.0
 CHECK_EVERY_S = 5.0
@@ -100,16 +99,15 @@ def kill_beats(nodes: LocalCluster, rounds: int) -> list[float]:
 
     beats = [start(), start()]
     try:
-        with nodes.client() as cluster:
-            for number in range(rounds + 1):
-                wait_for("beat: Starting", 2 + number)
-                wait_for(SENT, len(SENT.findall(log.read_text())) + 1)
-                if number < rounds:
-                    time.sleep(rng.uniform(0, CHECK_EVERY_S))
-                    pid = int(eventually(lambda: cluster.leader(NAME)).holder.rpartition(":")[2])
-                    next(each for each in beats if each.pid == pid).kill()
-                    beats.append(start())
-                    print(f"kill {number + 1} of {rounds}", end="\r", flush=True)
+        for number in range(rounds + 1):
+            wait_for("beat: Starting", 2 + number)
+            wait_for(SENT, len(SENT.findall(log.read_text())) + 1)
+            if number < rounds:
+                time.sleep(rng.uniform(0, CHECK_EVERY_S))
+                pid = int((nodes.directory / "beat.pid").read_text())
+                next(each for each in beats if each.pid == pid).kill()
+                beats.append(start())
+                print(f"kill {number + 1} of {rounds}", end="\r", flush=True)
     finally:
         for each in beats:
             each.kill()

@@ -1,14 +1,15 @@
-"""Tests Django's own database with real processes, as one SQLite file with many writers and as PostgreSQL 15."""
+"""Tests Django's own database with real processes: one SQLite file with many writers, and the import of PostgreSQL."""
 
 from __future__ import annotations
 
 import os
+import socket
 import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import psycopg
@@ -16,24 +17,14 @@ import pytest
 from celery import Celery
 from redis import Redis
 
-from monitoring.checks.rules import CHECKS, WATCHDOG
-from tests.support.admin import AdminClient
 from tests.support.cluster import ROOT
 from tests.support.redis import redis_server
 from tests.support.rest import ApiClient
-from tests.support.up import Up, assert_clean_logs, ports, terminate
+from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir, Topology
 
 pytestmark = pytest.mark.long
-
-# These files of tests/monitoring/ are slow, and do not use Django's database.
-WITHOUT_DATABASE = (
-    "alerts/test_rules_agree.py",
-    "selfcheck/test_random_histories.py",
-    "selfcheck/test_run.py",
-    "test_states.py",
-)
 
 # Writes what the web server, worker and beat write, without pauses: check results, sessions, schedules and thinning.
 WRITER = """
@@ -90,13 +81,13 @@ def database(url: str, name: str) -> str:
     return url.rpartition("/")[0] + f"/{name}"
 
 
-@pytest.mark.parametrize("kind", [pytest.param("sqlite", marks=pytest.mark.alone), "postgres"])
-def test_many_processes_write_one_database_and_none_finds_it_locked(url, tmp_path, kind):
+@pytest.mark.alone
+def test_many_processes_write_one_database_and_none_finds_it_locked(tmp_path):
     """SQLite has no queue for its lock, so on a busy machine a writer can wait for longer than its 20 s."""
     data_dir = new_data_dir(tmp_path / "cluster")
-    env = environment(data_dir, DATABASE_URL=database(url, "busy") if kind == "postgres" else "")
+    env = environment(data_dir)
     prepare(env)
-    with open_read_txn(data_dir) if kind == "sqlite" else nullcontext():
+    with open_read_txn(data_dir):
         command = [sys.executable, "-c", WRITER, "20"]
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         writers = [subprocess.Popen(command, env=env, **output) for _ in range(4)]
@@ -118,43 +109,48 @@ def prepare(env: dict[str, str]) -> None:
     subprocess.run(command, env=env, check=True, timeout=TIMEOUT_S)
 
 
-def disconnect_all(url: str, name: str, seconds: float) -> None:
-    """Imitates a restart by closing all connections to a database and refusing new ones for a while."""
-    with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
-        connection.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = %s", [name])
-        time.sleep(seconds)
-        connection.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS true")
+FORMER_VERSION = """
+import django
+from django.conf import settings
+settings.DATABASES = {"default": settings.FORMER_DATABASE}
+django.setup()
+from django.contrib.auth.models import Group, User
+from django.core.management import call_command
+from knox.models import AuthToken
+from monitoring.models import CheckResult
+call_command("migrate", verbosity=0)
+call_command("migrate", "txstore", "0006", verbosity=0)
+user = User.objects.create_user("alice", password="from-before")
+user.groups.add(Group.objects.get(name="readers"))
+CheckResult.objects.create(check_name="old", at=user.date_joined, took_ms=1, samples=[{"a": 1}])
+print(AuthToken.objects.create(user)[1])
+"""
 
 
-@pytest.mark.parametrize("pool", ["false", "true"])
-def test_up_keeps_all_django_tables_in_postgresql(url, tmp_path, pool):
-    data_dir, db_url = DataDir(tmp_path / "cluster"), database(url, f"front_{pool}")
-    variables = ports()
-    up = Up(data_dir, **variables, DATABASE_URL=f"{db_url}?pool={pool}")
-    try:
-        up.wait_ready()
-        address = f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}"
-        api, admin = ApiClient(address, data_dir.api_token()), AdminClient(address)
-        eventually(lambda: api.request("GET", "/api/v1/health").body["state"] == "ok")
-        admin.log_in(data_dir.admin_password())
-        assert "n1 answers" in admin.get("/admin/monitoring/checkstate/")
-        with psycopg.connect(db_url) as connection:
-            checks = connection.execute("SELECT DISTINCT check_name FROM monitoring_checkresult").fetchall()
-            users = connection.execute("SELECT username FROM auth_user ORDER BY 1").fetchall()
-        assert {name for (name,) in checks} - {WATCHDOG} == set(CHECKS)
-        assert users == [("admin",), ("txstore-health-check",)]
-        assert not data_dir.database_file.exists()
-        assert_clean_logs(data_dir)
-        disconnect_all(url, f"front_{pool}", seconds=8.0)
-        with psycopg.connect(db_url, autocommit=True) as connection:
-            count = "SELECT count(*) FROM monitoring_checkresult"
-            before = connection.execute(count).fetchone()[0]
-            eventually(lambda: connection.execute(count).fetchone()[0] >= before + 2 * len(CHECKS))
-        assert up.process.poll() is None
-        assert "n1 answers" in admin.get("/admin/monitoring/checkstate/")
-    finally:
-        terminate(up)
+def test_the_database_of_database_url_is_imported_once_and_neither_it_nor_redis_is_needed(url, tmp_path):
+    data_dir, variables = new_data_dir(tmp_path / "cluster"), ports()
+    db_url = database(url, "former")
+    command = [sys.executable, "-c", FORMER_VERSION]
+    token = subprocess.check_output(command, env=environment(data_dir, DATABASE_URL=db_url), text=True).strip()
+    with socket.create_server(("127.0.0.1", 0), backlog=1_000) as hanging:
+        at = f"127.0.0.1:{hanging.getsockname()[1]}"
+        redis = {"TXSTORE_BROKER_URL": f"redis://{at}/0", "TXSTORE_CACHE_URL": f"redis://{at}/1"}
+        for services in ({"DATABASE_URL": f"{db_url}?pool=true"}, {"DATABASE_URL": f"postgres://{at}/d", **redis}):
+            up = Up(data_dir, **variables, **services)
+            try:
+                up.wait_ready()
+                assert ApiClient(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", token).rows("SELECT 1") == [[1]]
+                sql_url = f"postgresql://alice:from-before@127.0.0.1:{variables['TXSTORE_SQL_PORT']}/txstore"
+                with psycopg.connect(sql_url) as connection:
+                    assert connection.execute("SELECT 1").fetchall() == [(1,)]
+            finally:
+                terminate(up)
+    assert count_results(data_dir, "samples ->> '$[0].a' = 1") == 1
+
+
+def count_results(data_dir: DataDir, condition: str = "true") -> int:
+    with closing(sqlite3.connect(data_dir.database_file, timeout=TIMEOUT_S)) as connection:
+        return connection.execute(f"SELECT count(*) FROM monitoring_checkresult WHERE {condition}").fetchone()[0]
 
 
 @contextmanager
@@ -173,27 +169,23 @@ def worker_and_beat(env: dict[str, str], folder: Path) -> Iterator[dict[str, Pat
             process.wait()
 
 
-def test_worker_and_beat_wait_for_the_migration_and_then_go_on(url, tmp_path):
-    db_url = database(url, "late")
-    env = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=db_url)
+def test_worker_and_beat_wait_for_the_migration_and_then_go_on(tmp_path):
+    env = environment(data_dir := new_data_dir(tmp_path / "cluster"))
     with worker_and_beat(env, tmp_path) as logs:
         for log in logs.values():
             eventually(lambda log=log: "waiting for Django's database" in log.read_text())
         prepare(env)
-        with psycopg.connect(db_url, autocommit=True) as connection:
-            count = "SELECT count(*) FROM monitoring_checkresult"
-            eventually(lambda: connection.execute(count).fetchone()[0] >= 6)
+        eventually(lambda: count_results(data_dir) >= 6)
         assert not any("Traceback" in log.read_text() for log in logs.values())
 
 
-def test_checks_resume_after_a_redis_outage(url, tmp_path):
-    db_url = database(url, "without_redis")
-    with redis_server() as redis, psycopg.connect(db_url, autocommit=True) as connection:
-        env = environment(new_data_dir(tmp_path / "cluster"), DATABASE_URL=db_url, TXSTORE_BROKER_URL=redis.url)
+def test_checks_resume_after_a_redis_outage(tmp_path):
+    with redis_server() as redis:
+        env = environment(data_dir := new_data_dir(tmp_path / "cluster"), TXSTORE_BROKER_URL=redis.url)
         prepare(env)
 
         def results() -> int:
-            return int(connection.execute("SELECT count(*) FROM monitoring_checkresult").fetchone()[0])
+            return count_results(data_dir)
 
         with worker_and_beat(env, tmp_path):
             eventually(lambda: results() >= 6)
@@ -210,28 +202,3 @@ def test_checks_resume_after_a_redis_outage(url, tmp_path):
 def start(command: list[str], env: dict[str, str], log: Path) -> subprocess.Popen[bytes]:
     with log.open("wb") as file:
         return subprocess.Popen(command, env=env, stdout=file, stderr=file, cwd=ROOT)
-
-
-def test_the_monitoring_tests_also_pass_on_postgresql(url):
-    tests = [str(ROOT / "tests" / name) for name in ("monitoring", "api/test_health.py", "test_database.py")]
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-q",
-        "-p",
-        "no:cacheprovider",
-        "-m",
-        "not (long and fuzz)",
-        *(f"--ignore={ROOT}/tests/monitoring/{name}" for name in WITHOUT_DATABASE),
-        *tests,
-    ]
-    result = subprocess.run(
-        command,
-        env={**os.environ, "DATABASE_URL": url},
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout[-5_000:]

@@ -30,6 +30,7 @@ def _lower_priority() -> None:
 _background = ThreadPoolExecutor(1, "checks passwords", _lower_priority)
 _foreground = ThreadPoolExecutor(max(1, (os.cpu_count() or 1) // 2), "checks first passwords")
 _is_deferred = ContextVar("txstore.hashing", default=False)
+keeps_old_hashes = ContextVar("txstore.old_hashes", default=False)
 
 
 @contextmanager
@@ -48,6 +49,9 @@ class Hasher(PBKDF2PasswordHasher):
         hashed = self._hash(password, salt, iterations)
         scram.cache_verifier(hashed, force_str(password, errors="replace"))
         return hashed
+
+    def must_update(self, encoded: str) -> bool:
+        return not keeps_old_hashes.get() and bool(super().must_update(encoded))
 
     def _hash(self, password: str, salt: str, iterations: int | None) -> str:
         hashed = (_background if _is_deferred.get() else _foreground).submit(super().encode, password, salt, iterations)

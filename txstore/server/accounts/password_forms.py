@@ -13,10 +13,12 @@ from typing import Any
 
 from django.core import signing
 from django.core.exceptions import ValidationError
+from django.db import transaction
 from django.http import HttpRequest
 from unfold.forms import AdminOwnPasswordChangeForm, AuthenticationForm
 
-from txstore.server.accounts.hashing import in_background
+from txstore.errors import StoreError
+from txstore.server.accounts.hashing import in_background, keeps_old_hashes
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
 
 PERIOD_S = 300
@@ -55,9 +57,20 @@ class LoginForm(AuthenticationForm):
         if wait_s := attempt.begin():
             raise lockout_error(self.request, wait_s)
         with in_background(attempt.is_repeated):
-            cleaned: dict[str, Any] = super().clean()
+            cleaned = self._authenticate()
         attempt.succeeded()
         return cleaned
+
+    def _authenticate(self) -> dict[str, Any]:
+        """Django replaces a hash of one of its earlier versions, which must not prevent a log-in without the store."""
+        try:
+            return super().clean()
+        except StoreError:
+            token = keeps_old_hashes.set(True)
+            try:
+                return super().clean()
+            finally:
+                keeps_old_hashes.reset(token)
 
 
 class OwnPasswordForm(AdminOwnPasswordChangeForm):
@@ -72,6 +85,13 @@ class OwnPasswordForm(AdminOwnPasswordChangeForm):
         old: str = super().clean_old_password()
         attempt.succeeded()
         return old
+
+    def save(self, commit: bool = True) -> Any:
+        """Saves only the password, because the user may have lost rights while it was hashed."""
+        user = super().save(commit=False)
+        with transaction.atomic():
+            user.save(update_fields=["password"])
+        return user
 
 
 def browser_cookie(name: str) -> str:

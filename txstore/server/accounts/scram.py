@@ -23,6 +23,7 @@ from django.core.exceptions import ObjectDoesNotExist
 from django.db.models.signals import post_save
 from django.utils.crypto import salted_hmac
 
+from txstore.errors import StoreError
 from txstore.server.accounts import encryption
 from txstore.server.models import SqlPassword
 
@@ -61,12 +62,21 @@ def new_verifier(password: str) -> Verifier:
     return Verifier(salt, stored_key, _sign(salted, b"Server Key"))
 
 
-def save_verifier(instance: User, **_: Any) -> None:
+def save_verifier(instance: User) -> None:
     """Stores the verifier of a user whose password was just set or checked."""
     if (last := _last.get()) is not None and last[0] == instance.password:
         _last.set(None)
         text = " ".join([*(part.hex() for part in last[1]), instance.password])
         SqlPassword.objects.update_or_create(user=instance, defaults={"encrypted": encryption.encrypt(text)})
+
+
+def _on_saved(instance: User, update_fields: frozenset[str] | None, **_: Any) -> None:
+    """A log-in only adds a missing verifier, and works without the store."""
+    if update_fields != {"last_login"}:
+        save_verifier(instance)
+    elif verifier_of(instance) is None:
+        with suppress(StoreError):
+            save_verifier(instance)
 
 
 def verifier_of(user: User) -> Verifier | None:
@@ -131,4 +141,4 @@ class ScramServer:
 
 
 # The hasher imports this module before it caches anything.
-post_save.connect(save_verifier, sender=User, dispatch_uid=__name__)
+post_save.connect(_on_saved, sender=User, dispatch_uid=__name__)

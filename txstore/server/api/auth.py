@@ -5,7 +5,7 @@ the file, so a rotation takes effect at once. Lookups in the database are cached
 background while the token is in use. So a request waits for the database only if its token has been idle.
 
 *Invariants*: a cached entry is at most CACHE_TTL_S old, and its token has not expired. If this process changes a user,
-group or token, the change takes effect at once.
+group or token, the change takes effect at once. That of another process does when this one has noticed it in the store.
 *Left out*: sessions and passwords. A user gets the first token from the admin.
 """
 
@@ -33,8 +33,10 @@ from rest_framework.request import Request
 from txstore.errors import Unavailable
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
 from txstore.server.config.http import USER_KEY
+from txstore.server.state import follower
 
 ADMIN = "admin"
+FILE_KEY = b"file"
 CACHE_TTL_S, REFRESH_AFTER_S = 10.0, 4.0
 MAX_CACHED_TOKENS = 10_000
 WRONG_TOKENS = AttemptLimit(100, 60)
@@ -75,6 +77,13 @@ class TokenCache:
             if user in (None, entry.user.pk):
                 self._entries.pop(digest, None)
 
+    def drop_revoked(self) -> None:
+        self.generation += 1
+        valid = set(AuthToken.objects.values_list("pk", flat=True))
+        for digest, entry in self._entries.copy().items():
+            if entry.row is not None and entry.row.pk not in valid:
+                self._entries.pop(digest, None)
+
 
 class TokenFile:
     """Keeps the digest of the token file (b"" if there is none), and rereads the file when it changes."""
@@ -113,9 +122,11 @@ class BearerToken(BaseAuthentication):
         if scheme.lower() != "bearer" or not TOKEN_PATTERN.fullmatch(token):
             raise AuthenticationFailed("The Authorization header must be: Bearer TOKEN.")
         digest = digest_of(token)
-        is_from_file = hmac.compare_digest(digest, token_file.digest(settings.DATA_DIR.api_token_file))
-        # The data directory's token has its own cache key, in case a token of knox has the same text.
-        key = b"file" if is_from_file else digest
+        key = _cache_key(digest)
+        if token_cache.get(key) is None:
+            follower.catch_up()  # another host may have just created or rotated the token
+            key = _cache_key(digest)
+        is_from_file = key == FILE_KEY
         try:
             entry = token_cache.get(key)
             if entry is None:
@@ -140,6 +151,11 @@ _refresh_lock = Lock()
 
 def digest_of(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
+
+
+def _cache_key(digest: bytes) -> bytes:
+    """The data directory's token has its own key, in case a token of knox has the same text."""
+    return FILE_KEY if hmac.compare_digest(digest, token_file.digest(settings.DATA_DIR.api_token_file)) else digest
 
 
 def _count_wrong_token(request: Request, error: AuthenticationFailed) -> None:
@@ -190,6 +206,14 @@ def _invalidate_on_changes() -> None:
             signal.connect(_invalidate, sender=model, dispatch_uid=f"forget {model.__name__}")
     for relation in (User.groups.through, User.user_permissions.through, Group.permissions.through):
         m2m_changed.connect(_invalidate, sender=relation, dispatch_uid="forget")
+    follower.changed.connect(_on_shared_change)
+
+
+def _on_shared_change(sender: Any, **_: Any) -> None:
+    if sender is AuthToken:
+        token_cache.drop_revoked()
+    elif sender._meta.app_label == "auth":
+        token_cache.clear()
 
 
 def _invalidate(instance: Any, update_fields: frozenset[str] | None = None, **_: Any) -> None:

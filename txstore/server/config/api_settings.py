@@ -35,7 +35,7 @@ def cache(url: str) -> dict[str, Any]:
         raise ImproperlyConfigured("TXSTORE_CACHE_URL must have the form redis://HOST:PORT/NUMBER.")
     if url:
         timeouts = {"socket_connect_timeout": REDIS_TIMEOUT_S, "socket_timeout": REDIS_TIMEOUT_S}
-        backend = "django.core.cache.backends.redis.RedisCache"
+        backend = "txstore.server.config.cache.RedisCache"
         return {"BACKEND": backend, "LOCATION": url, "KEY_PREFIX": "txstore", "OPTIONS": timeouts}
     return {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "OPTIONS": {"MAX_ENTRIES": 100_000}}
 

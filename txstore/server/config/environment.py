@@ -29,18 +29,21 @@ MIN_PASSWORD_LENGTH = 20
 MIN_BACKUP_KEY_LENGTH = 32
 CONNECT_S = 5
 SQLITE_BUSY_TIMEOUT_S = 20
-MAX_POOL_SIZE = 16
 SQL_PORT = 5433
 MAX_SUBJECT_LENGTH = 80  # of a health check
 
 
-def database(environment: Mapping[str, str], data_dir: DataDir) -> dict[str, Any]:
-    """Returns the settings of Django's database: SQLite in the data directory, or the PostgreSQL in DATABASE_URL."""
-    url = environment.get("DATABASE_URL") or ""
-    if not url:
-        # Several processes write the file, so each transaction waits for the write lock at its start (IMMEDIATE).
-        options = {"transaction_mode": "IMMEDIATE", "timeout": SQLITE_BUSY_TIMEOUT_S}
-        return {"ENGINE": "django.db.backends.sqlite3", "NAME": data_dir.database_file, "OPTIONS": options}
+def database(data_dir: DataDir) -> dict[str, Any]:
+    """Returns the settings of Django's database, which is SQLite in the data directory."""
+    # Several processes write the file, so each transaction waits for the write lock at its start (IMMEDIATE).
+    options = {"transaction_mode": "IMMEDIATE", "timeout": SQLITE_BUSY_TIMEOUT_S}
+    return {"ENGINE": "txstore.server.state", "NAME": data_dir.database_file, "OPTIONS": options}
+
+
+def former_database(environment: Mapping[str, str]) -> dict[str, Any] | None:
+    """Returns the settings of the PostgreSQL in DATABASE_URL, which is imported once, or None."""
+    if not (url := environment.get("DATABASE_URL")):
+        return None
     _require_scheme("DATABASE_URL", url, POSTGRES_SCHEMES, "postgres://USER:PASSWORD@HOST:PORT/NAME")
     try:
         config: dict[str, Any] = Env.db_url_config(url)
@@ -49,19 +52,7 @@ def database(environment: Mapping[str, str], data_dir: DataDir) -> dict[str, Any
     if not config["NAME"]:
         raise ImproperlyConfigured("DATABASE_URL names no database: postgres://USER:PASSWORD@HOST:PORT/NAME.")
     options = {"connect_timeout": CONNECT_S, **config.get("OPTIONS", {})}
-    return {**config, "OPTIONS": _with_pool(options, config), "CONN_HEALTH_CHECKS": True}
-
-
-def _with_pool(options: dict[str, Any], config: Mapping[str, Any]) -> dict[str, Any]:
-    """`?pool=true` becomes a pool of connections for the threads of each process."""
-    setting = str(options.pop("pool", "false")).lower()
-    if setting not in ("true", "false"):
-        raise ImproperlyConfigured("pool in DATABASE_URL must be true or false.")
-    if setting == "false":
-        return options
-    if config.get("CONN_MAX_AGE"):
-        raise ImproperlyConfigured("DATABASE_URL has pool and conn_max_age: a pool keeps connections by itself.")
-    return {**options, "pool": {"min_size": 1, "max_size": MAX_POOL_SIZE, "timeout": CONNECT_S}}
+    return {**config, "OPTIONS": {**options, "pool": False}}
 
 
 def broker(environment: Mapping[str, str], data_dir: DataDir) -> dict[str, Any]:

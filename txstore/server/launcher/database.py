@@ -1,4 +1,4 @@
-"""Checks at start-up that Django's database is reachable and migrated."""
+"""Checks at start-up that Django's database is migrated."""
 
 import logging
 import pkgutil
@@ -8,6 +8,7 @@ from importlib.util import find_spec
 
 from django.apps import apps
 from django.db import DatabaseError, InterfaceError, connection
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 
 from txstore.server.config.data_dir import DataDirError
@@ -18,20 +19,10 @@ POLL_S = 0.5
 logger = logging.getLogger(__name__)
 
 
-def check_reachable() -> None:
-    """Raises DataDirError if the database in DATABASE_URL is unusable. SQLite's file need not exist yet."""
-    if connection.vendor == "sqlite":
-        return
-    try:
-        connection.ensure_connection()
-    except (DatabaseError, InterfaceError) as error:
-        raise DataDirError(f"The database of DATABASE_URL cannot be used: {str(error).strip()}") from error
-
-
-def check_not_newer() -> None:
+def check_not_newer(database: BaseDatabaseWrapper = connection) -> None:
     """Raises DataDirError if a newer version of txstore has migrated the database."""
     labels = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
-    for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _migrations_on_disk()):
+    for label, name in sorted(MigrationRecorder(database).applied_migrations().keys() - _migrations_on_disk()):
         if label in labels:
             message = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
             raise DataDirError(f"{message}: start the version of txstore that wrote it.")
@@ -40,16 +31,8 @@ def check_not_newer() -> None:
 def enable_wal() -> None:
     """Switches SQLite's file to WAL mode, which gave four writing processes four times the throughput. The file keeps
     the mode. Switching may fail while others use the file, so it is not done for every connection."""
-    if connection.vendor == "sqlite":
-        with connection.cursor() as cursor:
-            cursor.execute("PRAGMA journal_mode=WAL")
-
-
-def close_connections() -> None:
-    """Closes this thread's connection, and the pool if there is one."""
-    connection.close()
-    if getattr(connection, "pool", None):
-        connection.close_pool()
+    with connection.cursor() as cursor:
+        cursor.execute("PRAGMA journal_mode=WAL")
 
 
 def wait_until_migrated() -> None:
@@ -59,6 +42,7 @@ def wait_until_migrated() -> None:
         if reason != logged:
             logger.warning("waiting for Django's database: %s", reason)
         logged = reason
+        connection.close()  # an import replaces the file
         time.sleep(POLL_S)
     connection.close()
 

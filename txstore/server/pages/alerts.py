@@ -4,6 +4,7 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from django import forms
+from django.conf import settings
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.db import transaction
@@ -13,8 +14,9 @@ from django.urls import path
 from django.utils import timezone
 from django.views.decorators.http import require_http_methods
 
+from monitoring.alerts import acknowledgements
 from monitoring.checks.rules import TITLES
-from monitoring.models import RESOLVED, Alert, Silence
+from monitoring.models import IDS_PER_HOST, RESOLVED, Alert, Silence
 from monitoring.pages import alert_pages
 from monitoring.pages.views import render_page, staff_fragment
 from txstore.errors import HAPPENED
@@ -61,6 +63,9 @@ def alerts_live(request: HttpRequest) -> HttpResponse:
 @admin.site.admin_view
 def alert(request: HttpRequest, id: int) -> HttpResponse:
     """GET shows an alert. POST acknowledges or silences it."""
+    if settings.HOST_NODE and id // IDS_PER_HOST not in (0, settings.HOST_NODE):
+        messages.warning(request, "That alert was recorded by another host. Nothing was changed; look for it here.")
+        return redirect("alerts")
     form, found = ReasonForm(_operator_post_data(request)), get_object_or_404(Alert, pk=id)
     if not form.is_valid():
         context = alert_pages.detail_context(found) | {"form": form}
@@ -104,10 +109,9 @@ def _silence(request: HttpRequest, form: ReasonForm, check: str, subject: str) -
     _log(request, f"silence {silence}", f"The silence lasts until {until:%Y-%m-%d %H:%M} UTC: {reason}")
 
 
-@transaction.atomic
 def _acknowledge(request: HttpRequest, form: ReasonForm, found: Alert) -> None:
     by, reason, until = request.user.get_username(), form.cleaned_data["reason"], form.until()
-    Alert.objects.filter(pk=found.pk).update(acknowledged_by=by, acknowledged_reason=reason, acknowledged_until=until)
+    acknowledgements.acknowledge(found, by, reason, until)
     _log(request, f"acknowledge {found}", f"The alert is acknowledged until {until:%Y-%m-%d %H:%M} UTC: {reason}")
 
 

@@ -30,6 +30,7 @@ from txstore.server.pgwire.session import SqlSession
 from txstore.server.pgwire.users import Account, UserState
 from txstore.server.pgwire.wire import messages, startup
 from txstore.server.pgwire.wire.channel import ClientDisconnected, FrontendChannel
+from txstore.server.state import follower
 
 MAX_CONNECTIONS, MAX_UNAUTHENTICATED = 4_000, 256
 LOGIN_TIMEOUT_S = 10.0
@@ -64,6 +65,7 @@ class PgwireServer:
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, stopping.set)
+        follower.start()
         listener = await loop.create_server(lambda: FrontendChannel(self._on_opened), address, port, backlog=1_024)
         while not stopping.is_set():
             self._find_nodes()

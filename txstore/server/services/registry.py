@@ -1,4 +1,4 @@
-"""Registers instances, and judges their health. They are in Django's database, so they outlast an outage of the store.
+"""Registers instances, and judges their health. The hosts share the registrations, and each probes by itself.
 
 *Invariant*: an instance is healthy only if its check has passed within its `ttl_s`, and no probe has failed since.
 """
@@ -6,12 +6,12 @@
 from typing import Any, NamedTuple
 
 from django.contrib.auth.models import AbstractUser
-from django.db import transaction
 from django.utils import timezone
 
 from monitoring import collect
-from txstore.errors import Forbidden, NotFound, TooLarge
+from txstore.errors import Forbidden, NotFound, TooLarge, Unavailable
 from txstore.server.models import OPERATE, ServiceInstance
+from txstore.server.state import follower
 
 NODES = "txstore"  # the service whose instances are the store's nodes
 MAX_PER_USER = 1_000
@@ -27,29 +27,42 @@ class InstanceHealth(NamedTuple):
 
 def register(user: AbstractUser, service: str, name: str, **fields: Any) -> InstanceHealth:
     """Adds or replaces an instance. For a TTL check, this is also its heartbeat. Raises Forbidden or TooLarge."""
-    is_probed, now = fields["kind"] != ServiceInstance.TTL, timezone.now()
+    is_probed = fields["kind"] != ServiceInstance.TTL
     if service == NODES:
         raise Forbidden(f"The service {NODES} lists the store's own nodes. Choose another name.")
     if is_probed and not user.has_perm(OPERATE):
         raise Forbidden("Only operators may make the worker connect to an address. Use a TTL check.")
-    with transaction.atomic():
-        row, is_new = ServiceInstance.objects.select_for_update().get_or_create(
-            service=service, name=name, defaults={"owner": user, "registered_at": now, **fields}
-        )
-        _require_owner(user, row)
-        if is_new and ServiceInstance.objects.filter(owner=user).count() > MAX_PER_USER:
-            raise TooLarge(f"A user may register {MAX_PER_USER} instances. Remove one first.")
-        is_changed = any(getattr(row, field) != value for field, value in fields.items())
-        if is_changed or not is_probed:
-            fields |= {"passed_at": None if is_probed else now, "failure": ""}
-        for field, value in {**fields, "owner": user, "registered_at": now}.items():
-            setattr(row, field, value)
-        row.save()
-    return _health(row)
+    try:
+        return _health(follower.change(lambda: _save(user, service, name, fields)))
+    except Unavailable:
+        unchanged = ServiceInstance.objects.filter(service=service, name=name, owner=user, **fields)
+        if is_probed or not unchanged.update(passed_at=timezone.now()):  # at least this host has the heartbeat
+            raise
+        return _health(unchanged.get())
+
+
+def _save(user: AbstractUser, service: str, name: str, fields: dict[str, Any]) -> ServiceInstance:
+    fields, now = dict(fields), timezone.now()
+    row, is_new = ServiceInstance.objects.get_or_create(
+        service=service, name=name, defaults={"owner": user, "registered_at": now, **fields}
+    )
+    _require_owner(user, row)
+    if is_new and ServiceInstance.objects.filter(owner=user).count() > MAX_PER_USER:
+        raise TooLarge(f"A user may register {MAX_PER_USER} instances. Remove one first.")
+    if fields["kind"] == ServiceInstance.TTL or any(getattr(row, field) != value for field, value in fields.items()):
+        fields |= {"passed_at": None, "failure": ""}
+    for field, value in {**fields, "owner": user, "registered_at": now}.items():
+        setattr(row, field, value)
+    row.save()
+    return row
 
 
 def remove(user: AbstractUser, service: str, name: str) -> None:
     """Raises NotFound or Forbidden."""
+    follower.change(lambda: _delete(user, service, name))
+
+
+def _delete(user: AbstractUser, service: str, name: str) -> None:
     if (row := ServiceInstance.objects.filter(service=service, name=name).first()) is None:
         raise NotFound(f"The service {service} has no instance {name}.")
     _require_owner(user, row)
@@ -71,9 +84,11 @@ def instances(service: str) -> list[InstanceHealth]:
 
 
 def _health(row: ServiceInstance) -> InstanceHealth:
-    if row.failure or row.passed_at is None:
+    heartbeat = row.registered_at if row.kind == ServiceInstance.TTL else None
+    passed_at = max(filter(None, [row.passed_at, heartbeat]), default=None)
+    if row.failure or passed_at is None:
         return InstanceHealth(row.name, row.address, row.failure or "it has not been probed yet")
-    age_s = (timezone.now() - row.passed_at).total_seconds()
+    age_s = (timezone.now() - passed_at).total_seconds()
     problem = "" if abs(age_s) < row.ttl_s else f"its check last passed {age_s:.0f} s ago"
     return InstanceHealth(row.name, row.address, problem)
 

@@ -2,15 +2,17 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from http.client import HTTPException
 
 from celery import shared_task
 from django.utils import timezone
 
+from txstore.errors import StoreError
 from txstore.http_client import DeadlineConnection
 from txstore.server.models import ServiceInstance
+from txstore.server.state import follower
 
 TIMEOUT_S, CONCURRENCY = 2.0, 32
 RETENTION = timedelta(days=3)
@@ -24,15 +26,23 @@ def check_services() -> None:
     if not _probing.acquire(blocking=False):
         return
     try:
-        cutoff = timezone.now() - RETENTION
-        ServiceInstance.objects.filter(registered_at__lt=cutoff).exclude(passed_at__gt=cutoff).delete()
         rows = list(ServiceInstance.objects.exclude(kind=ServiceInstance.TTL))
         with ThreadPoolExecutor(CONCURRENCY) as threads:
             for row, failure in zip(rows, threads.map(_probe, rows), strict=True):
                 unchanged = ServiceInstance.objects.filter(pk=row.pk, address=row.address, kind=row.kind, path=row.path)
                 unchanged.update(failure=failure[:200], passed_at=row.passed_at if failure else timezone.now())
+        _remove_gone()
     finally:
         _probing.release()
+
+
+def _remove_gone() -> None:
+    """It comes after the probes, because a new host has not seen any instance pass."""
+    cutoff = timezone.now() - RETENTION
+    gone = ServiceInstance.objects.filter(registered_at__lt=cutoff).exclude(passed_at__gt=cutoff)
+    if gone.exists():
+        with suppress(StoreError):
+            follower.change(gone.delete)
 
 
 def _probe(row: ServiceInstance) -> str:

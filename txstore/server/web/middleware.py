@@ -10,6 +10,7 @@ from django.conf import settings
 from django.contrib.admin.exceptions import DisallowedModelAdminLookup
 from django.contrib.auth.middleware import AuthenticationMiddleware
 from django.contrib.messages.middleware import MessageMiddleware
+from django.contrib.messages.storage import default_storage
 from django.contrib.sessions.middleware import SessionMiddleware
 from django.core.exceptions import FieldDoesNotExist, FieldError, ValidationError
 from django.db import DataError
@@ -17,7 +18,9 @@ from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 from django.middleware.csrf import CsrfViewMiddleware
 
+from txstore.errors import StoreError
 from txstore.server.config.http import API_PREFIX, PERMISSIONS_POLICY, USER_KEY
+from txstore.server.state import follower
 
 logger = logging.getLogger("txstore.pages")
 
@@ -66,6 +69,24 @@ class BadQueryHandler:
         logger.warning("%s cannot read its parameters: %s: %s", request.path, type(error).__name__, error)
         message = "This page cannot read the parameters in its address (what follows the question mark).\n"
         return HttpResponse(message, status=400, content_type="text/plain")
+
+
+class SharedState:
+    """Lets the admin see what other hosts have just changed, and reports a change that the store has not taken."""
+
+    def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
+        self._get_response = get_response
+
+    def __call__(self, request: HttpRequest) -> HttpResponseBase:
+        if request.path_info.startswith("/admin/"):
+            follower.catch_up()
+        return self._get_response(request)
+
+    def process_exception(self, request: HttpRequest, error: Exception) -> HttpResponse | None:
+        if request.method != "POST" or not request.path_info.startswith("/admin/") or not isinstance(error, StoreError):
+            return None
+        request._messages = default_storage(request)  # the admin announces its success before it commits
+        return HttpResponse(f"{error}\n", status=error.status, content_type="text/plain; charset=utf-8")
 
 
 class Sessions(BrowserOnlyMixin, SessionMiddleware):

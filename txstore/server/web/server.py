@@ -13,6 +13,7 @@ from txstore.server.config.environment import WebLimits
 from txstore.server.config.tls import ServerCertificate
 from txstore.server.databases import registry
 from txstore.server.launcher.supervisor import STOP_S
+from txstore.server.state import follower
 from txstore.server.web import metrics
 from txstore.server.web.admission import PHASES, ConnectionLimiter
 from txstore.server.web.asgi import AsgiApplication, freeze_loaded_objects
@@ -53,6 +54,7 @@ def serve(
         **options,
         **quiet,
     )
+    follower.start()
     watchdog.start()
     registry.start()
     WebServer(config, limiter).run()

@@ -6,11 +6,13 @@ from celery.signals import worker_init
 from celery.worker import consumer
 
 from txstore.server.launcher.database import wait_until_migrated
+from txstore.server.state import follower
 
 
 @worker_init.connect
 def wait_for_database(**_: Any) -> None:
     wait_until_migrated()
+    follower.start()
 
 
 class Consumer(consumer.Consumer):

@@ -11,6 +11,7 @@ import os
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from urllib.parse import urlsplit
 
@@ -18,15 +19,16 @@ import psycopg
 from django.conf import settings
 from django.contrib.auth.hashers import make_password
 from django.contrib.auth.models import Group, User
-from django.db import transaction
 from django.utils.crypto import salted_hmac
 from knox.crypto import hash_token
 from knox.models import AuthToken
 from knox.settings import CONSTANTS
 
 from monitoring.checks.rules import ProbeResult
+from txstore.errors import StoreError
 from txstore.http_client import post_json, shut_down_after
 from txstore.server.config import tls
+from txstore.server.state import follower
 
 USER = "txstore-health-check"
 QUERY = "SELECT id FROM txstore_tables WHERE name = ''"
@@ -44,15 +46,20 @@ def probe_servers() -> list[ProbeResult]:
 def _credential() -> str:
     """Returns the text that is both the password and the token of USER, and creates these if they are missing."""
     secret: str = salted_hmac("txstore.worker.probes", USER, algorithm="sha256").hexdigest()
-    digest = hash_token(secret)
-    if not AuthToken.objects.filter(digest=digest).exists():
+    if not AuthToken.objects.filter(digest=hash_token(secret)).exists():
         password = make_password(secret)  # this is slow, so it comes before the locks
-        with transaction.atomic():
-            user, _ = User.objects.update_or_create(username=USER, defaults={"password": password})
-            user.groups.set(Group.objects.filter(name="readers"))
-            user.auth_token_set.all().delete()
-            AuthToken(digest=digest, token_key=secret[: CONSTANTS.TOKEN_KEY_LENGTH], user=user).save()
+        with suppress(StoreError):  # the probes then fail, as the queries of users do
+            follower.change(partial(_create_user, secret, password))
     return secret
+
+
+def _create_user(secret: str, password: str) -> None:
+    if AuthToken.objects.filter(digest=hash_token(secret)).exists():
+        return  # another host was faster
+    user, _ = User.objects.update_or_create(username=USER, defaults={"password": password})
+    user.groups.set(Group.objects.filter(name="readers"))
+    user.auth_token_set.all().delete()
+    AuthToken(digest=hash_token(secret), token_key=secret[: CONSTANTS.TOKEN_KEY_LENGTH], user=user).save()
 
 
 def _probe(server: str, secret: str) -> ProbeResult:

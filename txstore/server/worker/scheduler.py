@@ -4,19 +4,24 @@ Celery caches the wall time at which each task is due. This scheduler recomputes
 task would run until a clock that was set back had caught up.
 """
 
+import fcntl
 import logging
+import os
 import time
-from typing import Any
+from contextlib import suppress
+from typing import Any, TextIO
 
+from celery.schedules import schedstate
+from django.conf import settings
+from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
 
 from monitoring.health import watchdog
-from txstore.server import store
+from txstore.errors import StoreError
 from txstore.server.launcher.database import wait_until_migrated
-from txstore.server.worker.election import Election
 
 CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
-STANDBY_S = 0.1
+STANDBY_S, RETRY_S = 0.1, 60.0
 
 logger = logging.getLogger(__name__)
 
@@ -25,7 +30,19 @@ class Entry(ModelEntry):
     def is_due(self) -> Any:
         """Treats a last run in the future as now, because the clock has been set back."""
         self.last_run_at = min(self.last_run_at, self._default_now())
-        return super().is_due()
+        try:
+            return super().is_due()
+        except StoreError:  # a task that runs once could not be switched off
+            return schedstate(False, RETRY_S)
+
+    def save(self) -> None:
+        """Writes only the columns that each host has for itself."""
+        runs = {"last_run_at": self.model.last_run_at, "total_run_count": self.model.total_run_count}
+        PeriodicTask.objects.filter(pk=self.model.pk).update(**runs)
+
+    def _disable(self, model: PeriodicTask) -> None:
+        with suppress(StoreError):
+            super()._disable(model)
 
 
 class Scheduler(DatabaseScheduler):
@@ -58,22 +75,24 @@ class Scheduler(DatabaseScheduler):
 
 
 class ElectedScheduler(Scheduler):
-    """Schedules only while it is its turn, so several beats may run."""
+    """Schedules only while it has locked `beat.pid`, so several beats may run on one data directory. It does not need
+    the store, whose outage the checks must report."""
 
     sync_every = 10  # seconds; a successor repeats the tasks whose runs were not saved
-    _heap: Any
-    _election: Election | None = None  # Celery also creates an instance that never ticks
+    _lock_file: TextIO | None = None
 
     def tick(self, *args: Any, **kwargs: Any) -> Any:
-        self._election = self._election or Election(store.cluster)
-        if self._election.should_schedule:
-            return super().tick(*args, **kwargs)
-        if self._heap is not None:
-            self.sync()
-        self._initial_read, self._heap = True, None  # when it takes over, it reads when the others last ran each task
-        return STANDBY_S
+        return super().tick(*args, **kwargs) if self._lock_file or self._take_over() else STANDBY_S
 
-    def close(self) -> None:
-        super().close()
-        if self._election is not None:
-            self._election.resign()
+    def _take_over(self) -> bool:
+        file = (settings.DATA_DIR.path / "beat.pid").open("a")
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            file.close()
+            return False
+        file.truncate(0)
+        file.write(f"{os.getpid()}\n")
+        file.flush()
+        self._lock_file, self._initial_read = file, True  # it reads when its predecessor last ran each task
+        return True

@@ -11,12 +11,14 @@ from django.views.decorators.http import require_safe
 from msgspec import Meta, Struct
 from rest_framework.request import Request
 
+from monitoring import collect
 from monitoring.checks.rules import TITLES
 from monitoring.checks.states import FAIL, STATES
-from monitoring.health.overall import health, list_events, verdict
+from monitoring.health.overall import health, is_ready, list_events, verdict
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Page, PageQuery, doc
+from txstore.server.state import follower
 
 State = Literal[tuple(STATES)]
 CheckName = Literal[tuple(TITLES)]
@@ -115,8 +117,8 @@ def readyz(request: HttpRequest) -> HttpResponse:
     """Answers 503 if the store cannot serve. The first line has the overall state, and each further line one check.
     The page needs no token, so it leaves out names, addresses and errors."""
     try:
-        found = verdict()
-        is_serving, state = found.is_serving, found.state
+        found = verdict(poll := collect.status())
+        is_serving, state = is_ready(found, poll) and follower.is_filled(), found.state
         checks = {name: each.state for name, each in found.checks.items() if each.is_enabled or any(each.reasons())}
     except (DatabaseError, InterfaceError):
         is_serving, state, checks = False, FAIL, {"database": FAIL}

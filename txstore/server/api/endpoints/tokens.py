@@ -9,7 +9,6 @@ from datetime import timedelta
 from typing import Annotated, Self
 
 from django.contrib.auth.models import AbstractUser, User
-from django.db import transaction
 from django.db.models import QuerySet
 from django.utils import timezone
 from knox.models import AuthToken
@@ -23,6 +22,7 @@ from txstore.server.api import examples, fields, throttles
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Input, Page, PageQuery, Time, doc, matching
 from txstore.server.config.api_settings import DEFAULT_LIFETIME_S, MAX_LIFETIME_S
+from txstore.server.state import follower
 
 MAX_TOKENS = 1_000
 TokenId = Annotated[str, matching(f"[0-9a-f]{{{CONSTANTS.TOKEN_KEY_LENGTH}}}"), Meta(title="token")]
@@ -60,20 +60,13 @@ class TokensView(StoreView):
 
     @endpoint("tokens", "List your tokens that have not expired; a superuser sees everybody's")
     def get(self, request: Request, query: PageQuery) -> Tokens:
+        follower.catch_up()
         rows = _visible(request.user).filter(token_key__gt=query.after).order_by("token_key")[: query.limit + 1]
         return Tokens.of(request.path, query, [Token.of(row) for row in rows], lambda token: token.id)
 
-    @endpoint("make_token", "Create a token", errors=(404,), examples=examples.TOKENS)
+    @endpoint("make_token", "Create a token", errors=(404, 409), examples=examples.TOKENS)
     def post(self, request: Request, body: TokenRequest) -> NewToken:
-        user = _owner(request.user, body.user)
-        with transaction.atomic():
-            owned = AuthToken.objects.filter(user=user)
-            if owned.count() >= MAX_TOKENS:
-                owned.filter(expiry__lt=timezone.now()).delete()
-            if owned.count() >= MAX_TOKENS:
-                raise TooLarge(f"{user.get_username()} has {MAX_TOKENS} tokens: revoke one first.")
-            row, token = AuthToken.objects.create(user, timedelta(seconds=body.lifetime_s))
-        return NewToken.of(row, token=token)
+        return follower.change(lambda: _create(_owner(request.user, body.user), body.lifetime_s))
 
 
 class TokenView(StoreView):
@@ -81,11 +74,22 @@ class TokenView(StoreView):
 
     @endpoint("token", "Show a token without its secret")
     def get(self, request: Request, id: TokenId) -> Token:
+        follower.catch_up()
         return Token.of(_find(request.user, id))
 
-    @endpoint("revoke_token", "Revoke a token")
+    @endpoint("revoke_token", "Revoke a token", errors=(409,))
     def delete(self, request: Request, id: TokenId) -> None:
-        _find(request.user, id).delete()
+        follower.change(lambda: _find(request.user, id).delete())
+
+
+def _create(user: AbstractUser, lifetime_s: int) -> NewToken:
+    owned = AuthToken.objects.filter(user=user)
+    if owned.count() >= MAX_TOKENS:
+        owned.filter(expiry__lt=timezone.now()).delete()
+    if owned.count() >= MAX_TOKENS:
+        raise TooLarge(f"{user.get_username()} has {MAX_TOKENS} tokens: revoke one first.")
+    row, token = AuthToken.objects.create(user, timedelta(seconds=lifetime_s))
+    return NewToken.of(row, token=token)
 
 
 def _visible(caller: AbstractUser) -> QuerySet[AuthToken]:

@@ -6,22 +6,36 @@ from django.conf import settings
 from django.contrib.auth import get_user_model
 from django.core.management import call_command
 from django.core.management.base import BaseCommand
+from django.db import connection
 
+from monitoring.models import IDS_PER_HOST, Alert, HealthEvent
 from txstore.server.accounts import scram
-from txstore.server.launcher import database
+from txstore.server.launcher import database, former_database
+from txstore.server.state import replica
+from txstore.server.state.tables import skip_ids
 
 
 class Command(BaseCommand):
-    help = "Migrate Django's database, and create the user admin if there is none."
+    help = "Migrate Django's database, and create the user admin for a new cluster."
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> None:
+        former_database.copy_if_needed()
         database.check_not_newer()
         database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
+        if host := settings.DATA_DIR.host():
+            for model in (Alert, HealthEvent):
+                skip_ids(model._meta.db_table, host.node * IDS_PER_HOST)
+        if not replica.head():
+            with connection.detached():
+                self._create_admin()
+        connection.close()
+
+    def _create_admin(self) -> None:
+        """If the store has users already, they replace this one."""
         users = get_user_model().objects
         if (admin := users.filter(username="admin").first()) is None:
             users.create_superuser("admin", password=settings.DATA_DIR.admin_password())
         elif scram.verifier_of(admin) is None and admin.check_password(settings.DATA_DIR.admin_password()):
             scram.save_verifier(admin)
-        database.close_connections()

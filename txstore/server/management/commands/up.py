@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.server.config import tls
 from txstore.server.config.data_dir import DataDir, DataDirError, private_files, write_if_changed
-from txstore.server.launcher import compiler, database, up
+from txstore.server.launcher import compiler, former_database, up
 from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
 
@@ -39,7 +39,7 @@ class Command(BaseCommand):
             up.check_not_running(data_dir)
             options = up.options_from(os.environ, data_dir)
             up.check_ports(options)
-            database.check_reachable()
+            former_database.check_reachable()
             lock_file = up.lock(data_dir)
         except DataDirError as error:
             raise CommandError(str(error), returncode=2) from error

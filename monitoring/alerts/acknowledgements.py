@@ -1,0 +1,30 @@
+"""Acknowledges alerts. Each host has its own row of an alert, so it copies what was acknowledged on the others."""
+
+from datetime import datetime, timedelta
+
+import msgspec
+
+from monitoring import peers
+from monitoring.models import FIRING, Alert
+
+
+def acknowledge(alert: Alert, by: str, reason: str, until: datetime) -> None:
+    """Works for this host even without the store."""
+    _save(alert, by, reason, until)
+    peers.tell(_topic(alert), msgspec.json.encode([by, reason, until]).decode())
+
+
+def copy_from_peers(now: datetime) -> None:
+    for alert in Alert.objects.internal().filter(state=FIRING):
+        if (note := peers.read(_topic(alert))) and now - timedelta(seconds=note.age_s) > alert.since:
+            by, reason, until = msgspec.json.decode(note.text, type=tuple[str, str, datetime])
+            if until > (alert.acknowledged_until or now):
+                _save(alert, by, reason, until)
+
+
+def _topic(alert: Alert) -> str:
+    return f"acknowledged {alert.check_name} {alert.subject} {alert.severity}"
+
+
+def _save(alert: Alert, by: str, reason: str, until: datetime) -> None:
+    Alert.objects.filter(pk=alert.pk).update(acknowledged_by=by, acknowledged_reason=reason, acknowledged_until=until)

@@ -1,0 +1,60 @@
+"""Extends Django's backend for SQLite, so that a transaction commits only if the store has taken its shared rows."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from django.db.backends.sqlite3 import base, operations
+
+from txstore.server.state import replica
+from txstore.server.state.tables import Rows, decrypted
+
+
+class DatabaseOperations(operations.DatabaseOperations):
+    compiler_module = "txstore.server.state.compiler"
+
+
+class DatabaseWrapper(base.DatabaseWrapper):
+    """`rows_before` has the shared tables that the open transaction has written, as they were at its start."""
+
+    ops_class = DatabaseOperations
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.rows_before: dict[str, Rows] = {}
+        self._is_detached = False
+
+    @property
+    def is_replica(self) -> bool:
+        """A database in memory, such as that of Django's test runner, belongs to no cluster."""
+        return not self._is_detached and not self.is_in_memory_db()
+
+    @contextmanager
+    def detached(self) -> Iterator[None]:
+        """Lets the block write without the store, to prepare the rows that a new cluster begins with."""
+        self._is_detached = True
+        try:
+            yield
+        finally:
+            self._is_detached = False
+
+    def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
+        self.rows_before = {}
+        connection = super().get_new_connection(conn_params)
+        connection.create_function("txstore_decrypted", 1, decrypted)
+        return connection
+
+    def commit(self) -> None:
+        """Raises StoreError after a rollback, which `atomic` would only make for a DatabaseError."""
+        before, self.rows_before = self.rows_before, {}
+        try:
+            if before:
+                replica.publish(before)
+        except BaseException:
+            self.rollback()
+            raise
+        super().commit()
+
+    def rollback(self) -> None:
+        self.rows_before = {}
+        super().rollback()

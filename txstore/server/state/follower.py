@@ -1,0 +1,105 @@
+"""Decides when this process brings its host's replica up to date.
+
+*Invariant*: while the store does not answer, log-ins use the replica as it is, and do not wait.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from django.db import DatabaseError, connection, transaction
+from django.dispatch import Signal
+
+from txstore.errors import Conflict, StoreError, Unavailable
+from txstore.server.state import remote, replica
+from txstore.server.state.tables import shared_tables
+
+POLL_INTERVAL_S = 1.0
+ATTEMPTS = 5
+
+T = TypeVar("T")
+logger = logging.getLogger(__name__)
+
+changed = Signal()
+"""Is sent with each model whose rows any process on any host has changed."""
+
+_lock = threading.Lock()
+_current_at = 0.0  # the replica has all that was committed before this time of the monotonic clock
+_announced: remote.Head = {}
+
+
+def start() -> None:
+    """Starts a thread that follows the store until the process exits."""
+    threading.Thread(target=_run, name="shared state", daemon=True).start()
+
+
+def _run() -> None:
+    while True:
+        try:
+            _refresh(remote.TIMEOUT_S)
+        except StoreError as error:  # the health checks report that
+            logger.info("the replica of users and rules is not updated: %s", error)
+        except DatabaseError as error:
+            logger.warning("the replica of users and rules cannot be updated: %s", error)
+            connection.close()
+        except Exception:
+            logger.exception("the replica of users and rules cannot be updated")
+        time.sleep(POLL_INTERVAL_S)
+
+
+def is_filled() -> bool:
+    """Returns whether the replica has ever been up to date."""
+    return bool(_announced or not connection.is_replica or replica.head())
+
+
+def catch_up() -> None:
+    """Lets the caller see what other hosts have just changed, if the store answers quickly."""
+    with suppress(StoreError, DatabaseError):
+        if not is_filled():
+            _refresh(remote.TIMEOUT_S)
+        elif not remote.is_silent:
+            _refresh(remote.QUICK_TIMEOUT_S)
+
+
+def change(function: Callable[[], T]) -> T:
+    """Runs the function in a transaction on current rows, and again after a conflict with another host. Raises
+    StoreError. Unlike a plain `atomic`, it does not hold SQLite's lock while it finds out that the store is down."""
+    for _ in range(ATTEMPTS):
+        _refresh(remote.read_timeout_s())
+        with suppress(Conflict), transaction.atomic():
+            return function()
+    raise Conflict(replica.CONFLICT)
+
+
+def _refresh(timeout_s: float) -> None:
+    """Callers that wait at the same time share one request."""
+    global _current_at
+    if not connection.is_replica:
+        return
+    called_at = time.monotonic()
+    if not _lock.acquire(timeout=timeout_s):
+        remote.is_silent = True
+        raise Unavailable("This needs the store, so nothing was changed; try again when it serves.")
+    try:
+        if _current_at < called_at:
+            began_at = time.monotonic()
+            replica.pull(timeout_s)
+            _announce()
+            _current_at, remote.is_silent = began_at, False
+    except StoreError:
+        remote.is_silent = True
+        raise
+    finally:
+        _lock.release()
+
+
+def _announce() -> None:
+    global _announced
+    head = replica.head()
+    for name, table in shared_tables().items():
+        if head.get(name) != _announced.get(name):
+            changed.send(table.model)
+    _announced = head

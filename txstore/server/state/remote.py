@@ -1,0 +1,98 @@
+"""Reads and writes the system table that has the shared rows.
+
+One further row, the *head*, has a version of each shared table. Versions are random, so a replica also notices when a
+restore or a recovery has put older rows back.
+
+*Invariant*: a write replaces the head in the same transaction, and happens only if it has seen the newest one.
+"""
+
+from typing import NamedTuple
+
+import msgspec
+
+from txstore.errors import HAPPENED, UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, StoreError
+from txstore.protocol.requests import Request, Statement
+from txstore.server import store
+from txstore.server.state.tables import Changes, Rows
+
+TABLE = "txstore_system_state"
+QUICK_TIMEOUT_S, TIMEOUT_S, CREATE_TIMEOUT_S = 1.0, 5.0, 30.0
+PAGE_ROWS = 2_000
+
+_CREATE = f"""CREATE TABLE IF NOT EXISTS {TABLE} (kind TEXT, key TEXT, data TEXT NOT NULL, PRIMARY KEY (kind, key))
+    SHARD BY (kind)"""
+_READ_HEAD = f"SELECT data FROM {TABLE} WHERE kind = 'head' AND key = ''"
+_INSERT_HEAD = f"INSERT INTO {TABLE} VALUES ('head', '', $1)"
+_REPLACE_HEAD = f"UPDATE {TABLE} SET data = $1 WHERE kind = 'head' AND key = '' AND data = $2"
+_READ = f"SELECT key, data FROM {TABLE} WHERE kind = $1 AND key > $2 ORDER BY key LIMIT {PAGE_ROWS}"
+_DELETE = f"DELETE FROM {TABLE} WHERE kind = $1 AND key = ANY($2::text[])"
+_INSERT = f"INSERT INTO {TABLE} SELECT * FROM unnest($1::text[], $2::text[], $3::text[])"
+
+is_silent = False
+"""The store has not answered this process's last attempt to follow it."""
+
+
+def read_timeout_s() -> float:
+    return QUICK_TIMEOUT_S if is_silent else TIMEOUT_S
+
+
+class Version(NamedTuple):
+    id: str
+    last_id: int
+
+
+Head = dict[str, Version]
+
+
+def encode(head: Head) -> str:
+    return msgspec.json.encode(head).decode()
+
+
+def decode(text: str) -> Head:
+    return msgspec.json.decode(text, type=Head)
+
+
+class Snapshot:
+    """Reads the table at one time. `head` is empty if no host has filled it yet. All calls may raise StoreError."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self.head: Head = {}
+        try:
+            reply = store.cluster().submit(Request([Statement(_READ_HEAD)], round(timeout_s * 1000)))
+        except StoreError as error:
+            if error.info.sqlstate != UNDEFINED_TABLE:
+                raise
+            store.cluster().execute(_CREATE, timeout=CREATE_TIMEOUT_S)
+            return
+        self._ts = reply.ts
+        for (text,) in reply.results[0].rows:
+            self.head = decode(text)
+
+    def rows(self, name: str) -> Rows:
+        found: Rows = {}
+        while name in self.head:
+            read = Statement(_READ, [name, next(reversed(found), "")])
+            page = store.cluster().submit(Request([read], round(TIMEOUT_S * 1000), as_of=str(self._ts))).results[0].rows
+            found.update(page)
+            if len(page) < PAGE_ROWS:
+                break
+        return found
+
+
+def write(before: Head, after: Head, changes: dict[str, Changes]) -> bool:
+    """Returns False if the head is not `before` any more. Raises StoreError."""
+    if before:
+        statements = [Statement(_REPLACE_HEAD, [encode(after), encode(before)], expect_rows=1)]
+        statements += [Statement(_DELETE, [name, list(rows)]) for name, rows in changes.items()]
+    else:
+        statements = [Statement(_INSERT_HEAD, [encode(after)])]
+    if added := [(name, key, text) for name, rows in changes.items() for key, text in rows.items() if text]:
+        statements.append(Statement(_INSERT, [list(column) for column in zip(*added, strict=True)]))
+    try:
+        store.cluster().submit(Request(statements, round((TIMEOUT_S if before else CREATE_TIMEOUT_S) * 1000)))
+    except (ExpectationFailed, ConstraintViolation):
+        return False
+    except StoreError as error:
+        if error.info.outcome != HAPPENED:
+            raise
+    return True

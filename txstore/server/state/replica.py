@@ -1,0 +1,188 @@
+"""Copies the shared rows from the store into this host's SQLite file, and sends this host's changes to the store.
+
+*Invariants*:
+- Once it is filled, the replica has the rows that the store had under the replica's head, plus those of new migrations.
+- A change reaches the store before SQLite commits it. After a crash between the two, the next `pull` brings it back.
+- Of two concurrent changes, the later one fails if they have a row in common, or together violate a constraint.
+- A replica is copied into the store only if that has no shared rows at all.
+"""
+
+import logging
+import os
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from django.apps import apps
+from django.conf import settings
+from django.db import IntegrityError, connection, transaction
+
+from txstore.errors import DID_NOT_HAPPEN, Conflict, OutcomeUnknown, StoreError, Unavailable
+from txstore.server.accounts.encryption import encrypt
+from txstore.server.config.data_dir import write_atomically
+from txstore.server.state import remote
+from txstore.server.state.remote import Head, Snapshot, Version
+from txstore.server.state.tables import Changes, Rows, decrypted, difference, execute, last_id, shared_tables, skip_ids
+
+ADMIN_TOKEN = "txstore_admintoken"
+CONFLICT = "Another host has changed the same thing at the same time, so nothing was changed: try again."
+_MIGRATIONS = "(SELECT count(*) FROM django_migrations)"
+
+logger = logging.getLogger(__name__)
+
+
+def head() -> Head:
+    """Returns the replica's head, which is empty until its first contact with the store."""
+    found = execute("SELECT head FROM txstore_replicastate")
+    return remote.decode(found[0][0]) if found else {}
+
+
+def _save_head(head: Head) -> None:
+    upsert = "ON CONFLICT (id) DO UPDATE SET head = excluded.head"
+    sql = f"INSERT INTO txstore_replicastate (id, head, migrations) VALUES (1, %s, {_MIGRATIONS}) {upsert}"
+    execute(sql, remote.encode(head))
+
+
+def _outdated(local: Head, snapshot: Snapshot) -> list[str]:
+    return [name for name in shared_tables() if local.get(name) != snapshot.head.get(name)]
+
+
+@contextmanager
+def _explained() -> Iterator[None]:
+    try:
+        yield
+    except Conflict:
+        raise
+    except StoreError as error:
+        if error.info.outcome != DID_NOT_HAPPEN:
+            raise OutcomeUnknown(f"The store has not confirmed the change; look whether it appears: {error}") from error
+        raise Unavailable(f"This needs the store, so nothing was changed; try again when it serves: {error}") from error
+
+
+# -- from the store to the replica
+
+
+@_explained()
+def pull(timeout_s: float) -> None:
+    """Brings the replica up to date, or fills a store that has no shared rows. Raises StoreError."""
+    while True:
+        local, snapshot = head(), Snapshot(timeout_s)
+        if not snapshot.head:
+            with transaction.atomic():
+                if _fill_store():
+                    return
+        elif local == snapshot.head or _copy(local, snapshot):
+            break
+    if execute(f"SELECT 1 FROM txstore_replicastate WHERE migrations <> {_MIGRATIONS}"):
+        _publish_migrated_rows()
+
+
+def _copy(local: Head, snapshot: Snapshot) -> bool:
+    """Returns False if another thread has changed the replica meanwhile, because the snapshot may be older."""
+    try:
+        return _copy_tables(local, snapshot, _outdated(local, snapshot))
+    except IntegrityError:  # rows of a migration refer to others that have just been replaced
+        return _copy_tables(local, snapshot, list(shared_tables()))
+
+
+def _copy_tables(local: Head, snapshot: Snapshot, names: list[str]) -> bool:
+    fetched = {name: snapshot.rows(name) for name in names}  # nobody waits for SQLite's lock meanwhile
+    with transaction.atomic():
+        if head() != local:
+            return False
+        for name, rows in fetched.items():
+            _apply(name, difference(shared_tables()[name].rows(), rows), snapshot)
+        _save_head(snapshot.head)
+    return True
+
+
+def _apply(name: str, changes: Changes, snapshot: Snapshot) -> None:
+    table = shared_tables()[name]
+    table.apply(changes)
+    if name in snapshot.head:
+        skip_ids(name, snapshot.head[name].last_id)
+    if changes and table.model._meta.app_label == "django_celery_beat":
+        apps.get_model("django_celery_beat.PeriodicTasks").update_changed()  # beat then reads its schedule again
+    if changes and name == ADMIN_TOKEN:
+        _write_token_file()
+
+
+def _write_token_file() -> None:
+    """The web server accepts the token in this file. A container may have it read-only."""
+    data_dir = settings.DATA_DIR
+    for (token,) in execute(f"SELECT encrypted FROM {ADMIN_TOKEN}"):
+        try:
+            if data_dir.api_token_file.exists() and data_dir.api_token() != decrypted(token):
+                write_atomically(data_dir.api_token_file, decrypted(token))
+        except OSError as error:
+            logger.error("the admin token has changed, but this host keeps the one in its file: %s", error)
+
+
+# -- from the replica to the store
+
+
+@_explained()
+def publish(before: dict[str, Rows]) -> None:
+    """Sends the changes of SQLite's open transaction. `before` has the former rows of the tables that it has written.
+    After a StoreError or an IntegrityError, the caller must roll back."""
+    changes = {
+        name: found for name, rows in before.items() if (found := difference(rows, shared_tables()[name].rows()))
+    }
+    if not changes:
+        return
+    connection.check_constraints(list(shared_tables()))
+    deadline = time.monotonic() + remote.TIMEOUT_S
+    while not _try_publish(before, changes):
+        if time.monotonic() > deadline:
+            raise Conflict(CONFLICT)
+
+
+def _try_publish(before: dict[str, Rows], changes: dict[str, Changes]) -> bool:
+    snapshot = Snapshot(remote.read_timeout_s())
+    if not snapshot.head:
+        return _fill_store()
+    if snapshot.head != head():
+        try:
+            _merge(before, changes, snapshot)
+        except IntegrityError as error:
+            raise Conflict(CONFLICT) from error
+    return _write(snapshot.head, changes)
+
+
+def _merge(before: dict[str, Rows], ours: dict[str, Changes], snapshot: Snapshot) -> None:
+    """Adds the changes of other hosts to the open transaction and to `before`."""
+    for name in _outdated(head(), snapshot):
+        former = before[name] if name in before else shared_tables()[name].rows()
+        before[name] = snapshot.rows(name)
+        theirs = difference(former, before[name])
+        if theirs.keys() & ours.get(name, {}).keys():
+            raise Conflict(CONFLICT)
+        _apply(name, theirs, snapshot)
+    connection.check_constraints(list(shared_tables()))
+    _save_head(snapshot.head)
+
+
+def _write(before: Head, changes: dict[str, Changes]) -> bool:
+    after = before | {name: Version(secrets.token_hex(8), last_id(name)) for name in changes}
+    if is_written := remote.write(before, after, changes):
+        _save_head(after)
+    return is_written
+
+
+def _fill_store() -> bool:
+    """Returns False if another host was faster."""
+    if os.access(settings.DATA_DIR.api_token_file, os.W_OK):  # a read-only file is rotated without us
+        execute(f"INSERT OR IGNORE INTO {ADMIN_TOKEN} VALUES (1, %s)", encrypt(settings.DATA_DIR.api_token()))
+    return _write({}, {name: dict(table.rows()) for name, table in shared_tables().items()})
+
+
+def _publish_migrated_rows() -> None:
+    """Migrations run before the nodes start. The first upgraded host sends what they have changed, such as a new check.
+    Secrets are left out, because those that this host cannot decrypt would seem changed."""
+    snapshot = Snapshot(remote.TIMEOUT_S)
+    stored = {name: snapshot.rows(name) for name, table in shared_tables().items() if not table.secret}
+    with transaction.atomic():
+        if head() == snapshot.head:
+            publish(stored)
+            execute(f"UPDATE txstore_replicastate SET migrations = {_MIGRATIONS}")

@@ -1,0 +1,47 @@
+"""Keeps the admin's sessions in signed cookies, so that every host knows them, even without the store.
+
+A copy of such a cookie would outlive its log-out, so the hosts share the ids of the sessions that have ended.
+"""
+
+import logging
+import secrets
+from datetime import timedelta
+from typing import Any
+
+from django.contrib.sessions.backends import signed_cookies
+from django.utils import timezone
+
+from txstore.errors import StoreError
+from txstore.server.models import EndedSession
+from txstore.server.state import follower
+
+ID = "txstore_session"
+
+logger = logging.getLogger(__name__)
+
+
+class SessionStore(signed_cookies.SessionStore):
+    def load(self) -> dict[str, Any]:
+        data: dict[str, Any] = super().load()
+        return {} if EndedSession.objects.filter(pk=data.get(ID)).exists() else data
+
+    def cycle_key(self) -> None:
+        self.pop(ID, None)
+        super().cycle_key()
+
+    def save(self, must_create: bool = False) -> None:
+        self.setdefault(ID, secrets.token_hex(16))
+        super().save(must_create)
+
+    def flush(self) -> None:
+        try:
+            if ID in self:
+                follower.change(self._end)
+        except StoreError as error:
+            logger.warning("a log-out has only removed the browser's cookie: %s", error)
+        super().flush()
+
+    def _end(self) -> None:
+        now = timezone.now()
+        EndedSession.objects.filter(at__lt=now - timedelta(seconds=self.get_session_cookie_age())).delete()
+        EndedSession.objects.get_or_create(pk=self[ID], defaults={"at": now})
