@@ -45,6 +45,7 @@ def isolate() -> None:
 
 def set_up(folder: Path) -> None:
     """Provides the names, the shared folder and the command `txstore` that the guide expects."""
+    folder.chmod(0o755)  # the embedded PostgreSQL runs as another user
     names = [f"10.43.0.{number} db{number}.example.com db{number}" for number in (1, 2, 3)]
     names += ["127.0.0.1 localhost", f"{CLIENT_IP} store.example.com {ALERTS}", ""]
     (folder / "names").write_text("\n".join(names))
@@ -76,7 +77,7 @@ class Machine:
         return self.data_dir.require_host().node
 
     def _command(self, script: str, variables: dict[str, str]) -> list[str]:
-        variables = {"HOME": str(self.home), "TXSTORE_HOME": str(self.data_dir.path), **variables}
+        variables = {"HOME": str(self.home), "TMPDIR": str(self.home), "TXSTORE_HOME": str(self.data_dir.path), **variables}
         prefix = ["ip", "netns", "exec", self.name, "unshare", "--uts", "env", *map("=".join, variables.items())]
         return [*prefix, "bash", "-ec", f"hostname {self.name}\n{script}"]
 
