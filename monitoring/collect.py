@@ -19,7 +19,7 @@ from django.utils.module_loading import import_string
 from monitoring import scrapes
 from monitoring.checks.canary import Canary
 from monitoring.checks.metric_rules import MetricFacts
-from monitoring.checks.rules import BackupStatus, CanaryResult, ProbeResult, StatusPoll
+from monitoring.checks.rules import BackupStatus, CanaryResult, CertificateFacts, ProbeResult, StatusPoll
 from monitoring.checks.states import FAIL
 from txstore.atomic.checks import DatabaseHealth
 from txstore.client import Cluster
@@ -143,4 +143,10 @@ def backups() -> BackupStatus:
 def servers() -> list[ProbeResult]:
     """The function that SERVER_PROBES names runs a query at each web server and SQL server."""
     found: list[ProbeResult] = import_string(settings.SERVER_PROBES)()
+    return found
+
+
+def certificates() -> list[CertificateFacts]:
+    """The function that CERTIFICATE_FACTS names reads this host's certificates, and lists those of applications."""
+    found: list[CertificateFacts] = import_string(settings.CERTIFICATE_FACTS)()
     return found

@@ -97,6 +97,7 @@ def test_the_folder_of_any_removed_node_may_be_deleted(data_dir: DataDir) -> Non
         data_dir.record_removals()  # as `up` does while it runs
         shutil.rmtree(data_dir.node_folder(removed))
     assert data_dir.node_addresses() == ["127.0.0.1:7102", "127.0.0.1:7103"]
+    (data_dir.path / "examples.pem").touch()
     example = runpy.run_path(str(PROJECT / "docs" / "examples" / "local_cluster.py"))
     assert example["addresses_and_secret"]()[0] == "127.0.0.1:7102,127.0.0.1:7103"
     data_dir.create(Topology(), INITIAL_NODES)

@@ -8,14 +8,16 @@ import socket
 import stat
 import threading
 import tomllib
+from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from django.core.management import CommandError, call_command
 
 from tests.support.up import ports
+from txstore.server.config.authority import Subject
 from txstore.server.config.data_dir import DataDir, DataDirError, Topology
-from txstore.server.launcher import up
+from txstore.server.launcher import renewal, up
 from txstore.server.launcher.progress import ProgressDisplay
 
 
@@ -102,6 +104,17 @@ def test_the_plain_secrets_of_an_old_data_dir_become_certificates(data_dir):
         file.write_text("a secret of txstore 0.3")
     create(data_dir)
     assert all(file.read_text().endswith(data_dir.ca_file.read_text()) for file in files)
+
+
+def test_a_running_up_renews_the_certificate_that_is_due(data_dir, monkeypatch):
+    create(data_dir)
+    data_dir.node_secret_file.write_text(data_dir.authority().issue(Subject("node"), timedelta(days=100)))
+    monkeypatch.setattr(renewal, "INTERVAL_S", 0)
+    lines = []
+    renewer = renewal.CertificateRenewer(data_dir, lines.append)
+    renewer.on_poll()
+    renewer.on_poll()
+    assert lines == [f"Renewed {data_dir.node_secret_file}"]
 
 
 def test_certificates_without_their_authority_are_left_alone(data_dir):

@@ -265,6 +265,28 @@ groups:
         hangs.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#server_answers'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreCertificates
+    expr: max by (subject) (txstore_health_check_state{check="certificates"}) == 2
+    labels:
+      check: certificates
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'Certificates: {{ $labels.subject }}'
+      description: Renew that certificate. For an application, issue a new credential, and then revoke the old one.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#certificates'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreCertificates
+    expr: max by (subject) (txstore_health_check_state{check="certificates"}) == 3
+    labels:
+      check: certificates
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'Certificates: {{ $labels.subject }}'
+      description: Renew that certificate. For an application, issue a new credential, and then revoke the old one.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#certificates'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreLeaderChanges
     expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
     labels:

@@ -392,6 +392,42 @@ class ServerAnswers(Check):
         return CheckSample(probe.server, OK, f"{probe.server} answers", probe.took_ms)
 
 
+@dataclass(frozen=True)
+class CertificateFacts:
+    """`days` maps the description of each certificate of `subject` to its remaining days, unless there is an error."""
+
+    subject: str
+    days: Mapping[str, float]
+    error: str = ""
+    is_damaged: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Certificates(Check):
+    """No certificate of this host, of the authority or of an application expires soon."""
+
+    name = "certificates"
+    title = "Certificates"
+    advice = "Renew that certificate. For an application, issue a new credential, and then revoke the old one."
+    every_s = 10
+    source = "certificates"
+
+    warn_days: float = 30
+    fail_days: float = 7
+
+    def evaluate(self, facts: Sequence[CertificateFacts], previous: SubjectStates) -> list[CheckSample]:
+        return [self._sample(each) for each in facts]
+
+    def _sample(self, facts: CertificateFacts) -> CheckSample:
+        if facts.error:
+            return CheckSample(facts.subject, FAIL if facts.is_damaged else UNKNOWN, facts.error)
+        if not facts.days:
+            return CheckSample(facts.subject, OK, "there is no certificate")
+        first, days = min(facts.days.items(), key=lambda item: item[1])
+        message = f"the certificate {first} " + (f"expires in {days:.0f} days" if days > 0 else "has expired")
+        return CheckSample(facts.subject, level(-days, -self.warn_days, -self.fail_days), message, round(days, 1))
+
+
 def heartbeat_sample(program: str, silent_s: float | None, uptime_s: float) -> CheckSample:
     """Evaluates the worker or beat by its last heartbeat. If this process has not seen one yet, the program may still
     be starting."""
@@ -411,7 +447,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
-        Invariants, BackupAge, ServerAnswers, *METRIC_CHECKS,
+        Invariants, BackupAge, ServerAnswers, Certificates, *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCHDOG: "Watch"}

@@ -22,6 +22,7 @@ SOURCES: dict[str, Any] = {
     "invariants": checking.samples,
     "backups": collect.backups,
     "servers": collect.servers,
+    "certificates": collect.certificates,
 }
 
 logger = logging.getLogger(__name__)

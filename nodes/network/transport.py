@@ -29,7 +29,7 @@ from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwn
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.capabilities import Capabilities, FieldCounts
-from txstore.protocol.credentials import NODE, Bundle, Credential
+from txstore.protocol.credentials import NODE, Bundle, Certificate, Credential
 from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION
 from txstore.protocol.handshake import (
     HandshakeRefused,
@@ -45,7 +45,7 @@ __all__ = ["Connection", "ConnectionLimits", "Transport"]
 
 Address = tuple[str, int]
 MAX_CLOSE_MESSAGE_BYTES = 1 << 10
-CREDENTIAL_CHECK_S = 2.0
+CREDENTIAL_CHECK_S = 1.0
 
 
 class Transport(ConnectionOwner):
@@ -66,6 +66,7 @@ class Transport(ConnectionOwner):
         addresses: dict[int, Address],
         listen: Address,
         credential: Credential,
+        check_revocation: Callable[[Certificate], None],
         cluster_id: Callable[[], bytes],
         incarnation: bytes,
         decode: Callable[[bytes], Any],
@@ -90,13 +91,12 @@ class Transport(ConnectionOwner):
         self._node, self._listen = node, listen
         self.other_versions: dict[int, FieldCounts] = {}  # the capabilities of each peer where it differs from ours
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
-        self._credential, self._capabilities = credential, capabilities
+        self._credential, self._check_revocation, self._capabilities = credential, check_revocation, capabilities
         self._cluster_id, self._incarnation = cluster_id, incarnation
         self._decode, self._decode_client = decode, decode_client or decode
         self._on_peer_message = on_peer_message
         self._on_peer_up, self._on_peer_lost = on_peer_up, on_peer_lost
-        self._on_client_message = on_client_message
-        self._on_client_lost = on_client_lost
+        self._on_client_message, self._on_client_lost = on_client_message, on_client_lost
         self._rng = rng or random.Random()
         self._connections: dict[Connection, None] = {}  # all connections, oldest first
         self._outgoing: dict[int, Connection] = {}
@@ -206,6 +206,7 @@ class Transport(ConnectionOwner):
             self._listener.add_unauthenticated(connection)
 
     def check_certificate(self, connection: Connection) -> None:
+        self._check_revocation(connection.certificate)
         if connection.certificate.role != NODE:
             self._refuse_if_full(connection)
 
@@ -291,6 +292,10 @@ class Transport(ConnectionOwner):
             return "its certificate has expired"
         if connection.bundle is not bundle and certificate.issuer not in bundle.authorities:
             return "the authority of its certificate is no longer trusted"
+        try:
+            self._check_revocation(certificate)
+        except AuthenticationFailed as error:
+            return str(error)
         return ""
 
     # -- peers

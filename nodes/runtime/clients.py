@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -19,9 +20,10 @@ from nodes.reports import listing, trace_annotations
 from nodes.reports.fan_out import FanOut, not_bootstrapped
 from nodes.resources import LoopLoad
 from nodes.runtime.priority import PrioritySigner
+from nodes.runtime.rights import restrict
 from txstore.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, internal_error
 from txstore.protocol import ids, messages
-from txstore.protocol.credentials import OPERATOR
+from txstore.protocol.credentials import APPLICATION, OPERATOR
 from txstore.protocol.messages import (
     COMMIT,
     AttemptStarted,
@@ -76,6 +78,12 @@ class ClientHandler:
             reason = "only operators may ask for this: it needs their credential, not that of clients; nothing happened"
             _send_error(connection, message.request_id, Forbidden(reason))
             return
+        if connection.role == APPLICATION:
+            try:
+                restrict(message, connection.certificate)
+            except Forbidden as refusal:
+                _send_error(connection, message.request_id, refusal)
+                return
         if isinstance(message, _TRANSACTIONAL):
             self._on_transactional(connection, message)
             return
@@ -102,7 +110,8 @@ class ClientHandler:
 
     def _on_query(self, connection: Connection, message: Any) -> None:
         if isinstance(message, messages.StatusRequest):
-            self._fan_out.status(message.wide, self._responder(connection, message.request_id, messages.StatusResponse))
+            response = partial(_status_response, message.user if connection.role == APPLICATION else 0)
+            self._fan_out.status(message.wide, self._responder(connection, message.request_id, response))
             return
         if isinstance(message, messages.MetricsRequest):
             self._fan_out.metrics(self._responder(connection, message.request_id, messages.MetricsResponse))
@@ -282,6 +291,11 @@ class ClientHandler:
             return info
         signed = self._signer().to_text(bytes.fromhex(info.detail["age"]))
         return replace(info, detail={**info.detail, "age": signed})
+
+
+def _status_response(application: int, request_id: int, status: dict[str, Any]) -> messages.StatusResponse:
+    """Tells an application its user number, too."""
+    return messages.StatusResponse(request_id, {**status, "user": application} if application else status)
 
 
 def _on_annotate(gateway: Gateway, connection: Connection, message: messages.AnnotateRequest) -> None:

@@ -61,6 +61,7 @@ from nodes.reports.metrics import NodeMetrics
 from nodes.resources import GcTrigger, enable_gc
 from nodes.runtime.clients import ClientHandler
 from nodes.runtime.config import INSTALLING, REBUILT, Config, ConfigError
+from nodes.runtime.revocations import Revocations
 from nodes.runtime.system import SystemEnvironment
 from nodes.runtime.ticker import Ticker
 from nodes.storage.journal import Journal
@@ -115,6 +116,7 @@ class Node:
         )
         if (config.data / REBUILT).exists() or (config.data / INSTALLING).exists():
             raise ConfigError("its recovery was interrupted: run `recover` again, which finishes it")
+        self._revocations = Revocations(config.data / "revoked")
         self._reserve = DiskReserve(config.data)
         self._stores = SqliteStores(config.data / "engines", open_store)
         self._fan_out = FanOut(self, lambda: self.driver, self._loop.time)
@@ -214,6 +216,7 @@ class Node:
             addresses=self.config.nodes | self.config.joined,
             listen=self.config.listen,
             credential=self.config.credential,
+            check_revocation=self._revocations.check,
             cluster_id=lambda: (
                 self._bootstrapper.cluster_identity.cluster_id if self._bootstrapper.cluster_identity else b""
             ),
@@ -350,6 +353,7 @@ class Node:
             if self._ticks % DISK_TICKS == 0:
                 self.driver.disk.update(self._reserve.check() or self._journal.write_error)
             self.driver.tick()
+            self._revocations.tick(self.driver.gateway)
 
     def _save(self, record: Any, callback: Callable[[], None]) -> None:
         self._journal.append([encode_record((NODE_CODE, record))])

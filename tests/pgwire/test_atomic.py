@@ -15,6 +15,7 @@ from tests.support.cluster import ROOT
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.protocol.applications import sql_user_right
 
 TABLE = "CREATE TABLE moves (id text PRIMARY KEY, parent text REFERENCES moves DEFERRABLE INITIALLY DEFERRED)"
 
@@ -29,7 +30,10 @@ def billing(server: SqlServer) -> Iterator[str]:
 
 
 def run(server: SqlServer, billing: str, fault: str) -> str:
-    cluster = {"nodes": server.cluster.endpoints(), "secret": server.cluster.secret.decode()}
+    cluster = {
+        "nodes": server.cluster.endpoints(),
+        "secret": server.cluster.application("shop", "atomic", "read", sql_user_right(1)),
+    }
     config = {"port": server.port, "password": server.web.password, "billing": billing, "fault": fault, **cluster}
     command = [sys.executable, "-m", "tests.pgwire.atomic_writer", json.dumps(config)]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)

@@ -62,6 +62,7 @@ class Node:
         log.addHandler(handler)
         options: dict[str, Any] = {
             "credential": lambda: bundle(SECRETS[NODE]),
+            "check_revocation": lambda certificate: None,
             "limits": FAST_RETRY,
             "incarnation": b"i%d" % self.number,
         }

@@ -12,6 +12,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
 from txstore.client import lock_table
 from txstore.errors import LockLost
+from txstore.protocol import library_sql
 from txstore.protocol.requests import Reply, Request, Statement
 
 CONTENDERS, TTL_S = 3, 0.4
@@ -67,7 +68,7 @@ class LeaseRun(ActorRunner):
 
 def run_leases(seed: int, profile: str) -> LeaseRun:
     run = LeaseRun(seed, profile)
-    run.run_actors((lock_table.CREATE, WRITES), [run.contend() for _ in range(CONTENDERS)])
+    run.run_actors((library_sql.LOCK_CREATE, WRITES), [run.contend() for _ in range(CONTENDERS)])
     return run
 
 
@@ -93,13 +94,13 @@ def test_no_write_is_stale_with_any_seed(seed: int, profile: str) -> None:
 
 
 MUTANTS = {
-    "the fence is left out": ("_FENCE", "SELECT $1::text, $2::text, $3::text, $4::bigint"),
-    "a grant ignores others": ("_AHEAD", lock_table._AHEAD.replace("LIMIT 50", "LIMIT 0")),
+    "the fence is left out": ("LOCK_FENCE", "SELECT $1::text, $2::text, $3::text, $4::bigint"),
+    "a grant ignores others": ("LOCK_AHEAD", library_sql.LOCK_AHEAD.replace("LIMIT 50", "LIMIT 0")),
 }
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", MUTANTS)
 def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lock_table, *MUTANTS[bug])
+    monkeypatch.setattr(library_sql, *MUTANTS[bug])
     assert any(run_leases(seed, "calm").stale_writes() for seed in range(10))

@@ -31,6 +31,8 @@ from tests.support.processes import die_with_parent, is_alive, is_stopped
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
 from txstore.errors import StoreError
+from txstore.protocol.credentials import APPLICATION
+from txstore.server.config.authority import Subject
 from txstore.server.config.data_dir import DataDir, Topology
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -202,6 +204,10 @@ class LocalCluster:
         self.is_dirty = True
         command = [sys.executable, str(ROOT / "manage.py"), "cluster", *arguments]
         return subprocess.check_output(command, env={**os.environ, "TXSTORE_HOME": str(self.directory)}, text=True)
+
+    def application(self, name: str, *rights: str) -> str:
+        """Returns a new credential of an application, without recording it."""
+        return DataDir(self.directory).authority().issue(Subject(APPLICATION, name, rights=rights))
 
     def alive(self, node: int) -> bool:
         return self.processes[node].poll() is None

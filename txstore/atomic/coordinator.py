@@ -245,11 +245,11 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
 
 def _prepare(aliases: Sequence[str], store: StoreBranch, branches: list[Branch]) -> None:
     """Adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens."""
-    prefix = decisions.prefix(get_cluster())
+    prefix, user = decisions.prefix(get_cluster()), decisions.user(get_cluster())
     for alias in sorted(aliases):  # snapshot.py locks in the same order
         connection = connections[alias]
         branches.append(
-            Branch(prefix, store.key, decisions.new_row(), alias, commands.identity(connection), decisions.now())
+            Branch(prefix, store.key, decisions.new_row(user), alias, commands.identity(connection), decisions.now())
         )
         try:
             commands.prepare(connection, branches[-1].name)

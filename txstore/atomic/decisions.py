@@ -7,6 +7,8 @@ Recovery forbids a decision that has not arrived. It fences the key of the store
 it inserts an abort record under the primary key of the branch's row. That record stays forever. A fence lasts for an
 hour, so the table refuses a decision that arrives over EXPIRES after the first PREPARE. *Assumes*: clocks differ by
 less than EXPIRES.
+
+The ids of an application's rows begin with its user number, and the nodes let it change no others.
 """
 
 from __future__ import annotations
@@ -24,21 +26,16 @@ from uuid import uuid4
 from txstore.atomic.databases import name_of
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation, NotFound, StoreError, Unavailable
+from txstore.protocol import library_sql
+from txstore.protocol.applications import decision_owner, decision_prefix
 from txstore.protocol.requests import COMMITTED
 from txstore.protocol.workload import TxnSearch
 
 GID_PREFIX = "txstore:"  # begins the names of txstore's prepared transactions
 EXPIRES = timedelta(minutes=10)
-TABLE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
-    id TEXT, part INT, database TEXT NOT NULL, alias TEXT NOT NULL, prepared TIMESTAMPTZ NOT NULL,
-    decided TIMESTAMPTZ NOT NULL DEFAULT now(), expires TIMESTAMPTZ NOT NULL,
-    PRIMARY KEY (id, part), CHECK (decided < expires)
-) SHARD BY (id)"""
-COLUMNS = "id", "part", "database", "alias", "prepared", "expires"
 ABORT_MARKER = "veto"  # stands in the column `database`
 NEVER = datetime(9999, 1, 1, tzinfo=UTC)
 PAGE, DELETE_BATCH_SIZE = 500, 64
-DELETE = "DELETE FROM txstore_decisions WHERE id = $1 AND part IN ({})"
 
 Insert = tuple[str, list[str | int | datetime]]  # a statement and its parameters
 DecisionKey = tuple[str, int]  # the primary key
@@ -97,15 +94,26 @@ def prefix(cluster: Cluster) -> str:
     try:
         cluster.table("txstore_decisions")
     except NotFound:  # under load, CREATE TABLE waits for seconds, even if the table exists
-        cluster.execute(TABLE)
+        cluster.execute(library_sql.DECISION_CREATE)
     return f"{GID_PREFIX}{id}:"
 
 
-def new_row() -> DecisionKey:
+@lru_cache(maxsize=1)
+def user(cluster: Cluster) -> int:
+    """Returns the user number of this application, or 0 in the cluster's own programs."""
+    return int(cluster.status(wide=False).get("user", 0))
+
+
+def may_settle(cluster: Cluster, name: str) -> bool:
+    """Returns whether a prepared transaction is a branch whose decision this program may write."""
+    return is_branch(name, prefix(cluster)) and user(cluster) in (0, decision_owner(parse(name)[1][0]))
+
+
+def new_row(user: int = 0) -> DecisionKey:
     """Returns an unused key. The rows of a process share their id, and thus a shard, which can commit them alone."""
     id, numbers = _key_sequence(os.getpid())
     overflows, number = divmod(next(numbers), 1 << 31)
-    return f"{id}-{overflows}", number
+    return f"{decision_prefix(user)}{id}-{overflows}", number
 
 
 @lru_cache(maxsize=1)
@@ -121,30 +129,20 @@ def insert(branches: Sequence[Branch]) -> Insert:
     values: list[str | int | datetime] = []
     for branch in branches:
         values += [*branch.row, branch.database, name_of(branch.alias), branch.prepared, branch.prepared + EXPIRES]
-    return _insert_text(len(branches)), values
-
-
-@lru_cache
-def _insert_text(count: int) -> str:
-    rows = (_parameters(1 + row * len(COLUMNS), len(COLUMNS)) for row in range(count))
-    return f"INSERT INTO txstore_decisions ({', '.join(COLUMNS)}) VALUES ({'), ('.join(rows)})"
-
-
-def _parameters(first: int, count: int) -> str:
-    return ", ".join(f"${number}" for number in range(first, first + count))
+    return library_sql.decision_insert(len(branches)), values
 
 
 def record_abort(cluster: Cluster, row: DecisionKey, alias: str) -> None:
     """Takes the row's place unless it is taken, so that no decision can arrive afterwards."""
     try:
-        cluster.execute_many([(_insert_text(1), [*row, ABORT_MARKER, name_of(alias), now(), NEVER])])
+        cluster.execute_many([(library_sql.decision_insert(1), [*row, ABORT_MARKER, name_of(alias), now(), NEVER])])
     except ConstraintViolation as error:
         if error.info.sqlstate != "23505":
             raise
 
 
 def is_commit(cluster: Cluster, row: DecisionKey) -> bool:
-    found = cluster.query("SELECT database FROM txstore_decisions WHERE id = $1 AND part = $2", list(row))
+    found = cluster.query(library_sql.DECISION_FIND, list(row))
     return any(database != ABORT_MARKER for (database,) in found)
 
 
@@ -157,9 +155,9 @@ def transaction_of(cluster: Cluster, row: DecisionKey) -> str:
 
 
 def older_than(cluster: Cluster, age: timedelta, database: str) -> set[DecisionKey]:
-    """Returns up to a page of the rows of a database."""
-    sql = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND decided < $2 LIMIT $3"
-    return {(id, number) for id, number in cluster.query(sql, [database, now() - age, PAGE])}
+    """Returns up to a page of the rows of a database that this program may delete."""
+    params = [database, now() - age, f"{decision_prefix(user(cluster))}%", PAGE]
+    return {(id, number) for id, number in cluster.query(library_sql.DECISION_OLD, params)}
 
 
 def delete(cluster: Cluster, rows: Collection[DecisionKey]) -> None:
@@ -169,7 +167,7 @@ def delete(cluster: Cluster, rows: Collection[DecisionKey]) -> None:
         for start in range(0, len(numbers), DELETE_BATCH_SIZE):
             batch = numbers[start : start + DELETE_BATCH_SIZE]
             batch += batch[:1] * (-len(batch) % 16)  # few lengths mean few texts to plan
-            cluster.execute_many([(DELETE.format(_parameters(2, len(batch))), [id, *batch])])
+            cluster.execute_many([(library_sql.decision_delete(len(batch)), [id, *batch])])
 
 
 def now() -> datetime:

@@ -12,6 +12,7 @@ A branch from before the recovery of a lost majority is never rolled back. Its d
 database had committed, so only an operator can settle it unless that decision exists.
 
 *Invariant*: recovery never touches prepared transactions of other programs or database users. It reports old ones.
+An application settles only its own branches, and the cluster's own programs settle those of all.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import random
 import tempfile
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -39,7 +40,9 @@ from txstore.client import Cluster
 from txstore.client.threads import check_no_gevent
 from txstore.conf import get_cluster
 from txstore.errors import StoreError
+from txstore.protocol.applications import decision_owner
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, MAX_ANNOTATIONS
+from txstore.protocol.workload import owner_of
 
 logger = logging.getLogger(__name__)
 
@@ -88,17 +91,18 @@ def clean_up() -> None:
     """Deletes the decisions of the branches committed so far, and adds their times to the traces."""
     waiting = [cleanup_queue.popleft() for _ in range(len(cleanup_queue))]
     for start in range(0, len(waiting), CLEANUP_BATCH_SIZE):
-        branches, annotations = waiting[start : start + CLEANUP_BATCH_SIZE], []
+        branches, annotations = waiting[start : start + CLEANUP_BATCH_SIZE], defaultdict[int, list[Any]](list)
         decisions.delete(get_cluster(), [branch.row for branch in branches])
         for branch in branches:
             id, position = branch.decided
             name = f"{name_of(branch.alias)} ({position + 1})" if position else name_of(branch.alias)
             if id:
-                annotations += [
+                annotations[owner_of(id) if decision_owner(branch.row[0]) else 0] += [
                     (id, _us(branch.prepared), "prepared", name, ""),
                     (id, _us(branch.at), "committed", name, branch.by),
                 ]
-        get_cluster().annotate(annotations)
+        for owner, steps in annotations.items():  # an application names the owner, who may be its SQL user
+            get_cluster().on_behalf_of(owner).annotate(steps)
 
 
 def _us(at: datetime) -> int:
@@ -149,7 +153,7 @@ def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
                     counts["COMMIT"] += commands.finish(connections[alias], "COMMIT", name)
                 else:
                     foreign[name] = since
-            elif not is_ours or not decisions.is_branch(name, prefix):
+            elif not is_ours or not decisions.may_settle(store, name):
                 if age_s > FOREIGN_S:
                     foreign[name] = since
             elif age_s > grace_s:
@@ -160,7 +164,7 @@ def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
 def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
     """Returns COMMIT or ROLLBACK, or "" if the outcome is not final yet or another process was quicker."""
     key, row = decisions.parse(name)
-    status = store.fence(key) if key else None
+    status = store.on_behalf_of(decision_owner(row[0])).fence(key) if key else None
     if status is None:
         decisions.record_abort(store, row, alias)
     elif status.state not in (COMMITTED, ABORTED, EXPIRED):  # the store no longer accepts an expired id
@@ -248,9 +252,9 @@ def _recover_forever(alias: str) -> None:
 
 
 def _schedule(alias: str) -> SharedSchedule:
-    """Returns the schedule shared by all processes that use this database and the same cluster."""
+    """Returns the schedule shared by all processes that use this database with the same cluster and credential."""
     database_key = [connections[alias].settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER")]
-    cluster_key = [getattr(settings, name, "") for name in ("TXSTORE_NODES_AT", "STORE_CLIENT")]
+    cluster_key = [getattr(settings, name, "") for name in ("TXSTORE_NODES_AT", "TXSTORE_SECRET", "STORE_CLIENT")]
     return SharedSchedule(repr([*database_key, *cluster_key]), ROUND_S / 2)
 
 
@@ -260,6 +264,7 @@ def foreign_warnings(alias: str, settled: RecoveryResult) -> list[str]:
         f"{alias} holds the prepared transaction {name!r} of another program since {since}; its locks stay until that"
         " program, or you, end it with COMMIT PREPARED or ROLLBACK PREPARED"
         + (
+            ". If it is another application's, run `settle_prepared` with that credential instead"
             "; if txstore was rebuilt, see docs/how-to/lost-majority.md"
             if name.startswith(decisions.GID_PREFIX)
             else ""

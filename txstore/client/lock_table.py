@@ -1,4 +1,4 @@
-"""Defines the table of named locks, and the transactions on it. It does no I/O, so the simulator runs them too.
+"""Defines the transactions on the table of named locks. It does no I/O, so the simulator runs them too.
 
 A row is one *claim* to a lock, which either waits or has been granted as a *lease*. It counts until it `expires`. That
 and the `ticket`, which orders the queue, are timestamps of the oracle, which the gateway adds as the last parameter.
@@ -16,28 +16,12 @@ from datetime import datetime
 from typing import NamedTuple, Protocol
 
 from txstore.errors import BadRequest
-from txstore.protocol import ids
+from txstore.protocol import ids, library_sql
 from txstore.protocol.requests import Statement, Value
 
-CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
-    name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
-    ticket BIGINT NOT NULL, expires BIGINT NOT NULL, PRIMARY KEY (name, claim)
-) SHARD BY (name)"""
 NO_TICKET = (1 << 63) - 1  # the ticket of a claim that has not queued
 LEASE_PATTERN = r"[0-9a-f]{32}[A-Za-z0-9_-]{2,400}"
 MAX_NAME_BYTES = 300  # of a name, and of a holder
-
-_CLEAR = "DELETE FROM txstore_locks WHERE name = $1 AND (claim = $2 OR expires <= $3)"
-_AHEAD = """SELECT claim FROM txstore_locks WHERE name = $1 AND claim <> $2 AND (lease <> '' OR ticket < $3)
-    AND NOT (is_shared AND $4) AND expires > $5 LIMIT 50"""
-_INSERT = "INSERT INTO txstore_locks VALUES ($1, $2, $3, $4, $5, $6, $7, $8::bigint + $9::bigint)"
-_HELD = "name = $1 AND claim = $2 AND lease = $3"
-_IS_OWNER = "(owner = $4::bigint OR $4::bigint = 0)"
-_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
-_RENEW = f"UPDATE txstore_locks SET expires = $5::bigint + $6::bigint WHERE {_HELD} AND {_IS_OWNER} AND expires > $6"
-_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
-_LIST = """SELECT name, claim, lease <> '', is_shared, holder, owner, expires FROM txstore_locks
-    WHERE {} AND expires > $3 ORDER BY name, lease = '', ticket, claim LIMIT $2"""
 
 
 class LeaseHolder(Protocol):
@@ -78,36 +62,47 @@ class Claim(NamedTuple):
 
 def claims_ahead(request: ClaimRequest, ticket: int) -> list[Statement]:
     """Returns some of the claims that must end before this one can be granted."""
-    return [_with_timestamp(_AHEAD, [request.name, request.claim, ticket, request.is_shared])]
+    return [_with_timestamp(library_sql.LOCK_AHEAD, [request.name, request.claim, ticket, request.is_shared])]
 
 
 def queue(request: ClaimRequest, ticket: int, seconds: float) -> list[Statement]:
     """Keeps the claim's place in the queue for that long."""
-    return [_with_timestamp(_CLEAR, [request.name, request.claim]), _insert(request, "", ticket, seconds)]
+    return [
+        _with_timestamp(library_sql.LOCK_CLEAR, [request.name, request.claim]),
+        _insert(request, "", ticket, seconds),
+    ]
 
 
 def grant(request: ClaimRequest, ticket: int, nonce: str, seconds: float) -> list[Statement]:
     """Fails with ExpectationFailed unless the lock is free. Each attempt needs a new `nonce` of 16 hexadecimal digits,
     so that one which commits late cannot bring back a lease that has ended."""
-    is_free = _with_timestamp(_AHEAD, [request.name, request.claim, ticket, request.is_shared], expect_rows=0)
-    return [_with_timestamp(_CLEAR, [request.name, request.claim]), is_free, _insert(request, nonce, ticket, seconds)]
+    is_free = _with_timestamp(
+        library_sql.LOCK_AHEAD, [request.name, request.claim, ticket, request.is_shared], expect_rows=0
+    )
+    return [
+        _with_timestamp(library_sql.LOCK_CLEAR, [request.name, request.claim]),
+        is_free,
+        _insert(request, nonce, ticket, seconds),
+    ]
 
 
 def withdraw(request: ClaimRequest) -> list[Statement]:
-    return [_with_timestamp(_CLEAR, [request.name, request.claim])]
+    return [_with_timestamp(library_sql.LOCK_CLEAR, [request.name, request.claim])]
 
 
 def renew(lease: str, owner: int, seconds: float) -> list[Statement]:
     """Fails with ExpectationFailed if the lease has ended, or belongs to another user."""
-    return [_with_timestamp(_RENEW, [*_parse_lease(lease), owner, _to_ts_units(seconds)], expect_rows=1)]
+    return [
+        _with_timestamp(library_sql.LOCK_RENEW, [*_parse_lease(lease), owner, _to_ts_units(seconds)], expect_rows=1)
+    ]
 
 
 def release(lease: str, owner: int) -> list[Statement]:
-    return [Statement(_RELEASE, [*_parse_lease(lease), owner], is_internal=True)]
+    return [Statement(library_sql.LOCK_RELEASE, [*_parse_lease(lease), owner], is_internal=True)]
 
 
 def listing(name: str, limit: int) -> list[Statement]:
-    return [_with_timestamp(_LIST.format("name = $1" if name else "name > $1"), [name, limit])]
+    return [_with_timestamp(library_sql.LOCK_LIST_ONE if name else library_sql.LOCK_LIST_ALL, [name, limit])]
 
 
 def lease_id(request: ClaimRequest, nonce: str) -> str:
@@ -127,7 +122,9 @@ def conditions_of(fence: Fence) -> list[Statement]:
     """Returns the conditions of a request or a commit that check the fence."""
     leases = fence if isinstance(fence, tuple) else () if fence == "" else (fence,)
     return [
-        _with_timestamp(_FENCE, _parse_lease(each if isinstance(each, str) else each.lease), expect_rows=1)
+        _with_timestamp(
+            library_sql.LOCK_FENCE, _parse_lease(each if isinstance(each, str) else each.lease), expect_rows=1
+        )
         for each in leases
     ]
 
@@ -160,7 +157,7 @@ def _insert(request: ClaimRequest, nonce: str, ticket: int, seconds: float) -> S
         ticket,
         _to_ts_units(seconds),
     ]
-    return _with_timestamp(_INSERT, values)
+    return _with_timestamp(library_sql.LOCK_INSERT, values)
 
 
 def _with_timestamp(sql: str, params: list[Value], expect_rows: int = -1) -> Statement:

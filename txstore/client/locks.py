@@ -28,9 +28,10 @@ from txstore.client.environment import Backoff, Deadline, Wakeup
 from txstore.client.lock_table import Claim, ClaimRequest
 from txstore.client.pool import UserChannel
 from txstore.client.submission import Submission
+from txstore.protocol import library_sql
 from txstore.protocol.requests import Reply, Request, Statement
 
-RESERVED_PREFIX = "txstore."
+RESERVED_PREFIX = library_sql.OWN_LOCKS
 MIN_TTL_S, MAX_TTL_S = 0.1, 86_400.0
 WAITER_TTL_S = 3.0  # a waiter that has died delays those behind it for at most this long
 MIN_POLL_S, MAX_POLL_S = 0.002, 0.25
@@ -180,7 +181,7 @@ class _Acquisition:
             self._queued_at = sent_at
 
     async def _create_table(self) -> None:
-        await self._leases.submit([Statement(lock_table.CREATE, is_internal=True)])
+        await self._leases.submit([Statement(library_sql.LOCK_CREATE, is_internal=True)])
 
 
 def _check_ttl(ttl: float) -> None:

@@ -16,6 +16,7 @@ from txstore.client import Lock
 from txstore.client.blocking import read_feed
 from txstore.conf import get_cluster
 from txstore.errors import UNKNOWN, LockLost, StoreError
+from txstore.protocol import library_sql
 from txstore.protocol.feed import Changes
 from txstore.protocol.requests import Request, Statement
 
@@ -23,7 +24,6 @@ TTL_S = 10.0
 RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.25, 30.0
 
-_CREATE = "CREATE TABLE IF NOT EXISTS txstore_feeds (name TEXT PRIMARY KEY, position TEXT NOT NULL)"
 
 logger = logging.getLogger("txstore.feeds")
 
@@ -55,7 +55,7 @@ class Subscription:
             return self._save(lock, get_cluster().changes(self.table, after, limit=1, until=1).position)
 
     def _lock(self, blocking: bool) -> Lock:
-        return get_cluster().lock(f"txstore.feed:{self.name}", TTL_S, blocking=blocking)
+        return get_cluster().lock(library_sql.FEED_LOCKS + self.name, TTL_S, blocking=blocking)
 
     def _follow(self, lock: Lock, deliver: Callable[[Changes], None]) -> None:
         position, delivered_at = self._saved_position(lock), time.monotonic()
@@ -91,12 +91,12 @@ class Subscription:
         return self._save(lock, get_cluster().changes(self.table, until=1).position)
 
     def _create_table(self) -> None:
-        get_cluster().submit(Request([Statement(_CREATE, is_internal=True)]))
+        get_cluster().submit(Request([Statement(library_sql.FEED_CREATE, is_internal=True)]))
 
     def _save(self, lock: Lock, position: str) -> str:
         steps = [
-            Statement("DELETE FROM txstore_feeds WHERE name = $1", [self.name], is_internal=True),
-            Statement("INSERT INTO txstore_feeds VALUES ($1, $2)", [self.name, position], is_internal=True),
+            Statement(library_sql.FEED_DELETE, [self.name], is_internal=True),
+            Statement(library_sql.FEED_INSERT, [self.name, position], is_internal=True),
         ]
         get_cluster().submit(Request(steps), fence=lock)
         return position

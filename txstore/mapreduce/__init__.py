@@ -7,5 +7,5 @@
 | `table.py` | how both sides keep a task in the store |
 
 *Invariant*: a message names only a job and a shard. The functions that a worker imports come from a reserved table, so
-only a program with the cluster secret can choose them.
+only a program with the right `mapreduce` can choose them.
 """

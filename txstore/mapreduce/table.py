@@ -1,4 +1,4 @@
-"""Keeps each task as a row of `txstore_map_tasks`, which only programs with the cluster secret can change.
+"""Keeps each task as a row of `txstore_map_tasks`, which only programs with the right `mapreduce` can change.
 
 *Invariant*: a row gets its result or its error at most once, from the holder of the task's lock. So a task may be
 sent and run any number of times, and its shard still counts once.
@@ -13,18 +13,12 @@ from uuid import uuid4
 from kombu.utils.json import dumps, loads
 
 from txstore.client import Cluster, Lock
+from txstore.protocol import library_sql
 from txstore.protocol.requests import Value
 
 TIMEOUT_S = 60.0  # for each request, so that a job outlasts the loss of a node
 
-_CREATE = """CREATE TABLE IF NOT EXISTS txstore_map_tasks (
-    job TEXT, shard TEXT, definition BYTEA NOT NULL, created_at TIMESTAMPTZ NOT NULL DEFAULT now(),
-    attempts INT NOT NULL DEFAULT 0, mapped BIGINT NOT NULL DEFAULT 0, error TEXT, result BYTEA,
-    PRIMARY KEY (job, shard))"""
-_DELETE_OLD = "DELETE FROM txstore_map_tasks WHERE created_at < now() - interval '1 day'"
-_INSERT = "INSERT INTO txstore_map_tasks (job, shard, definition) SELECT $1::text, unnest($2::text[]), $3::bytea"
 _STATES = "SELECT shard, mapped, result IS NOT NULL, error FROM txstore_map_tasks WHERE job = $1"
-_UNFINISHED = "job = $1 AND shard = $2 AND result IS NULL AND error IS NULL"
 
 
 class JobSpec(NamedTuple):
@@ -47,13 +41,13 @@ class TaskState(NamedTuple):
 
 
 def lock_name(job: str, shard: str) -> str:
-    return f"txstore.map.{job}.{shard}"
+    return f"{library_sql.MAP_LOCKS}{job}.{shard}"
 
 
 def create(cluster: Cluster, job: str, shards: list[str], definition: JobSpec) -> None:
     """Also deletes the rows that killed callers have left behind."""
-    cluster.execute(_CREATE, timeout=TIMEOUT_S)
-    steps = [(_DELETE_OLD, []), (_INSERT, [job, shards, _pack(definition)])]
+    cluster.execute(library_sql.MAP_CREATE, timeout=TIMEOUT_S)
+    steps = [(library_sql.MAP_DELETE_OLD, []), (library_sql.MAP_INSERT, [job, shards, _pack(definition)])]
     cluster.execute_many(steps, timeout=TIMEOUT_S, idempotency_key=uuid4())
 
 
@@ -69,7 +63,7 @@ def result(cluster: Cluster, job: str, shard: str) -> list[tuple[Any, Any]]:
 
 
 def delete(cluster: Cluster, job: str) -> None:
-    cluster.execute("DELETE FROM txstore_map_tasks WHERE job = $1", [job], timeout=TIMEOUT_S)
+    cluster.execute(library_sql.MAP_DELETE, [job], timeout=TIMEOUT_S)
 
 
 class MapTask(NamedTuple):
@@ -83,21 +77,20 @@ class MapTask(NamedTuple):
 
     def begin(self) -> tuple[int, JobSpec]:
         """Returns the number of this attempt, which is 1 for the first, and the job."""
-        ((attempt, packed),) = self._update("attempts = attempts + 1, mapped = 0", returning="attempts, definition")
+        ((attempt, packed),) = self._update(library_sql.MAP_BEGIN)
         return attempt, JobSpec(*_unpack(packed))
 
     def advance(self, rows: int) -> None:
-        self._update("mapped = mapped + $3", rows)
+        self._update(library_sql.MAP_ADVANCE, rows)
 
     def finish(self, reduced: dict[Any, Any]) -> None:
-        self._update("result = $3", _pack(list(reduced.items())))
+        self._update(library_sql.MAP_FINISH, _pack(list(reduced.items())))
 
     def fail(self, message: str) -> None:
         """Replaces the characters that a TEXT cannot hold."""
-        self._update("error = $3", message[:2_000].replace("\0", "?").encode(errors="replace").decode())
+        self._update(library_sql.MAP_FAIL, message[:2_000].replace("\0", "?").encode(errors="replace").decode())
 
-    def _update(self, changes: str, *values: Value, returning: str = "shard") -> list[list[Value]]:
-        sql = f"UPDATE txstore_map_tasks SET {changes} WHERE {_UNFINISHED} RETURNING {returning}"
+    def _update(self, sql: str, *values: Value) -> list[list[Value]]:
         return self.cluster.execute(sql, [self.job, self.shard, *values], 1, TIMEOUT_S, uuid4(), self.lock).rows
 
 

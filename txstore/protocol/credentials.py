@@ -21,10 +21,11 @@ from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from txstore.errors import AuthenticationFailed
+from txstore.protocol.applications import user_of
 from txstore.protocol.tls import fork_lock
 
-NODE, CLIENT, OPERATOR = "node", "client", "operator"
-ROLES = (NODE, CLIENT, OPERATOR)
+NODE, CLIENT, OPERATOR, APPLICATION = "node", "client", "operator", "application"
+ROLES = (NODE, CLIENT, OPERATOR, APPLICATION)
 # The clients' file was once the only one, and has kept its name.
 FILES = {NODE: "node-secret", CLIENT: "cluster-secret", OPERATOR: "operator-secret"}
 PEM_BEGIN = b"-----BEGIN "
@@ -41,9 +42,11 @@ class Certificate:
 
     role: str
     name: str = ""
-    serial: int = 0
+    serial: str = ""  # in hexadecimal
     expires_at: float = 0.0
     issuer: object = None
+    user: int = 0  # of an application
+    rights: frozenset[str] = frozenset()  # likewise
 
     @classmethod
     def parse(cls, fields: dict[str, Any]) -> Certificate:
@@ -53,12 +56,15 @@ class Certificate:
         roles = units.intersection(ROLES)
         if len(roles) != 1:
             raise AuthenticationFailed(f"the certificate must name one of these roles as its OU: {', '.join(ROLES)}")
+        role, name = roles.pop(), dict(subject).get("commonName", "")
         return cls(
-            role=roles.pop(),
-            name=dict(subject).get("commonName", ""),
-            serial=int(fields["serialNumber"], 16),
+            role=role,
+            name=name,
+            serial=fields["serialNumber"].lower().lstrip("0"),
             expires_at=ssl.cert_time_to_seconds(fields["notAfter"]),
             issuer=fields["issuer"],
+            user=user_of(name) if role == APPLICATION else 0,
+            rights=frozenset(units - {role}),
         )
 
 

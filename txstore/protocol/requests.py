@@ -117,6 +117,7 @@ class Statement(msgspec.Struct, array_like=True):
     lock_timeout_ms: int = 0
     may_spool: bool = False  # a large result may have a `next`, even without a `page`
     is_read_committed: bool = False  # a plain query that is a call of its own reads a fresh snapshot, without locks
+    lacks: tuple[str, ...] = ()  # a node sets this to the rights that the sender does not have
 
 
 class Request(msgspec.Struct, array_like=True):

@@ -1,7 +1,7 @@
 """Decides who may use a transaction. Its id names the user who began it, so every node can check.
 
 An operator may use all transactions, and anybody may ask for a status. A program with the client credential is user 0,
-an ordinary user, but it may also act for any other user, as the web server does.
+an ordinary user, but it may also act for any other user, as the web server does. An application is one user.
 
 Users choose their own idempotency keys, so each user has a separate key space.
 *Left out*: permissions of Django's users.
@@ -37,3 +37,7 @@ def cancel_error(id: str, user: int) -> StoreError | None:
 def key_of(text: str, user: int) -> bytes:
     """Returns the 16 bytes under which a user's idempotency key is stored. Raises ValueError for a malformed key."""
     return ids.stored_key(text, SYSTEM_USER if user == ANY_USER else user)
+
+
+def missing_right(right: str) -> Forbidden:
+    return Forbidden(f"this credential lacks the right `{right}`; nothing happened. Issue one that has it in --rights")

@@ -19,6 +19,7 @@ from nodes.core.limits import MAX_BYTES, bytes_of
 from nodes.core.work import Work
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
+from nodes.gateway.base.ownership import missing_right
 from nodes.gateway.base.statistics import StatementStatistics
 from nodes.gateway.base.tasks import Deadlines, Future
 from nodes.gateway.dispatch.as_of import AsOf
@@ -34,6 +35,8 @@ from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
 from txstore.errors import StoreError, Unavailable, internal_error
+from txstore.protocol import applications
+from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Results, Statement
 
 MAX_PARAMETERS = 2_000  # the loop binds this many parameters per request; measured: 2 ms
@@ -90,8 +93,10 @@ class StatementProcessor:
             is_current = True
         if found.error is not None:
             raise StoreError.of(found.error)
-        for bound in found.bounds:
+        for at, bound in enumerate(found.bounds):
             check_reserved_table(bound.reserved_table, user)
+            if statements[at].lacks:
+                _check_rights(bound, statements[at].lacks)
         return found.bounds
 
     async def wait_for(self, time: AsOf, deadline: int) -> int:
@@ -261,3 +266,9 @@ def parts_of(bounds: Sequence[BoundStatement]) -> dict[str, list[Fragment]]:
 
 def _with_time(statement: Statement, ts: int) -> Statement:
     return replace(statement, params=[*statement.params, ts]) if statement.appends_timestamp else statement
+
+
+def _check_rights(bound: BoundStatement, lacks: tuple[str, ...]) -> None:
+    needed = applications.SCHEMA if bound.kind == DDL else applications.READ if bound.reads_only else applications.WRITE
+    if needed in lacks:
+        raise missing_right(needed)

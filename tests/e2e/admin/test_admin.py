@@ -23,6 +23,7 @@ from tests.support.web import WebServer
 from txstore.atomic import decisions
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation
+from txstore.protocol import library_sql
 
 # Samples the page ten times a second for `ms`, and counts how often it says that the cluster is silent.
 COUNT_OUTAGE_BANNERS = """async ms => {
@@ -138,7 +139,7 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
 def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(window: Window, client: Cluster) -> None:
     """Imitates a program whose database `billing` died after the decision. Recent decisions are not listed."""
     prepared_us, now = time.time_ns() // 1_000, datetime.now(UTC)
-    client.execute(decisions.TABLE)
+    client.execute(library_sql.DECISION_CREATE)
     insert = "INSERT INTO txstore_decisions VALUES ($1, $2, '7/5', $3, $4, $5, $6)"
     parts = [(str(uuid4()), 1, "billing", 80), (str(uuid4()), 0, "billing", 50), (str(uuid4()), 0, "default", -600)]
     for key, part, alias, ago_s in parts:

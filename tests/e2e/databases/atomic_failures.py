@@ -143,7 +143,9 @@ def another_users_prepared_transaction_does_not_stop_recovery() -> None:
     def prepare() -> None:
         with transaction.atomic("left"):
             lock("left", 153)
-            name = f"{decisions.prefix(get_cluster())}{uuid4()}:{uuid4()}:0"
+            name = (
+                f"{decisions.prefix(get_cluster())}{uuid4()}:{decisions.new_row(decisions.user(get_cluster()))[0]}x:0"
+            )
             connections["left"].cursor().execute(f"PREPARE TRANSACTION '{name}'")
 
     with connections["left"].cursor() as cursor:
@@ -207,7 +209,7 @@ def an_abort_record_fails_one_decision_of_a_group_whatever_the_clock_says() -> N
 
     store = get_cluster()
     branch = decisions.Branch(decisions.prefix(store), "", ("", 0), "other", "elsewhere", decisions.now())
-    groups = [[branch._replace(row=decisions.new_row()) for _ in BOTH] for _ in range(3)]
+    groups = [[branch._replace(row=decisions.new_row(decisions.user(store))) for _ in BOTH] for _ in range(3)]
     decisions.record_abort(store, groups[1][1].row, "other")
     with ThreadPoolExecutor(3) as pool:
         responses = [pool.submit(group_commit.decide, branches) for branches in groups]
@@ -221,14 +223,20 @@ def an_abort_record_fails_one_decision_of_a_group_whatever_the_clock_says() -> N
     assert [decisions.is_commit(store, row) for row in rows] == [True, True, False, False, True, True]
     assert decisions.transaction_of(store, rows[0]) == responses[0].result().transaction
     for days in (-30, 30):
-        late = branch._replace(row=decisions.new_row())
+        late = branch._replace(row=decisions.new_row(decisions.user(store)))
         with patch.object(decisions, "now", return_value=branch.prepared + timedelta(days=days)):
             decisions.record_abort(store, late.row, "other")
             recovery.delete_decisions("left")
         with pytest.raises(Conflict):
             group_commit.decide([late])
     with pytest.raises(Conflict):
-        group_commit.decide([branch._replace(row=decisions.new_row(), prepared=branch.prepared - timedelta(hours=1))])
+        group_commit.decide(
+            [
+                branch._replace(
+                    row=decisions.new_row(decisions.user(store)), prepared=branch.prepared - timedelta(hours=1)
+                )
+            ]
+        )
     decisions.delete(store, rows)
 
 

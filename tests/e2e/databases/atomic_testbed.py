@@ -14,6 +14,7 @@ import psycopg
 from tests.support.atomic_worker import BALANCE, DATABASES, TABLES
 from tests.support.cluster import ROOT, LocalCluster, NotReady
 from tests.support.postgres import PostgresServer
+from txstore.protocol.applications import DEFAULT_RIGHTS, MONITOR
 
 RESOLVE_S = 5.0
 
@@ -38,6 +39,7 @@ class AtomicTestbed:
                 connection.execute(TABLES)
         with self.cluster.client() as client:
             client.execute("CREATE TABLE moves (id TEXT PRIMARY KEY)")
+        self._secret = self.cluster.application("shop", *DEFAULT_RIGHTS, MONITOR)
         self.recovery = self.program(recovery=True)
         return self
 
@@ -52,7 +54,7 @@ class AtomicTestbed:
         return {
             "databases": {alias: server.address for alias, server in self.servers.items()},
             "nodes": self.cluster.endpoints(),
-            "secret": self.cluster.secret.decode(),
+            "secret": self._secret,
         }
 
     def program(self, **options: object) -> subprocess.Popen[str]:

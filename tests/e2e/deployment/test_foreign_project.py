@@ -13,6 +13,7 @@ from django.conf import settings
 from django.db import connection
 from txstore import distributed_atomic, get_cluster, map_reduce
 from txstore.feeds.subscription import Subscription
+from txstore.server.config.authority import Authority, Subject
 
 def by_parity(id):
     yield id % 2, id
@@ -27,7 +28,8 @@ connection.creation.create_test_db(verbosity=0)
 data_dir = connection.creation.data_dir
 assert psutil.Process().children()[0].environ()["TXSTORE_COMPILE"] == "0"
 settings.TXSTORE_NODES_AT = tomllib.loads((data_dir / "nodes/n1/config.toml").read_text())["listen"]
-settings.TXSTORE_SECRET = data_dir / "cluster-secret"
+subject = Subject("application", "shop", rights=["read", "schema", "atomic", "feeds", "mapreduce"])
+settings.TXSTORE_SECRET = Authority((data_dir / "authority.pem").read_text()).issue(subject)
 
 get_cluster().execute("CREATE TABLE accounts (id INT PRIMARY KEY)")
 subscription = Subscription("audit", "accounts")

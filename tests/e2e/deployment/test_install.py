@@ -162,6 +162,7 @@ def test_the_guide_to_postgresql_does_what_it_says(deployment: tuple[DataDir, di
         (tmp_path / "txstore" / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / "txstore" / name)
     (tmp_path / "txstore" / "var").symlink_to(data_dir.path)
+    (tmp_path / "txstore" / ".venv").symlink_to(sys.prefix)
     project, server = tmp_path / "project", PostgresServer()
     project.mkdir()
     server.start()

@@ -26,11 +26,12 @@ CHECK_EVERY_S = 5.0
 # The holder never looks at its lock, so only the fence stops it.
 HOLDER = f"""
 import itertools, sys
-from docs.examples.local_cluster import addresses_and_secret
+from txstore.server.config.data_dir import DataDir
 from txstore.client import Cluster
 from txstore.errors import LockLost
 
-addresses, secret = addresses_and_secret()
+data_dir = DataDir.from_env()
+addresses, secret = ",".join(data_dir.node_addresses()), data_dir.cluster_secret_file
 cluster = Cluster.connect(addresses, secret=secret, timeout={TIMEOUT_S})
 while True:
     lock = cluster.lock("paused", ttl={TTL_S})

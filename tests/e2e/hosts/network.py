@@ -77,7 +77,12 @@ class Machine:
         return self.data_dir.require_host().node
 
     def _command(self, script: str, variables: dict[str, str]) -> list[str]:
-        variables = {"HOME": str(self.home), "TMPDIR": str(self.home), "TXSTORE_HOME": str(self.data_dir.path), **variables}
+        variables = {
+            "HOME": str(self.home),
+            "TMPDIR": str(self.home),
+            "TXSTORE_HOME": str(self.data_dir.path),
+            **variables,
+        }
         prefix = ["ip", "netns", "exec", self.name, "unshare", "--uts", "env", *map("=".join, variables.items())]
         return [*prefix, "bash", "-ec", f"hostname {self.name}\n{script}"]
 

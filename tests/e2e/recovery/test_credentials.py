@@ -1,10 +1,12 @@
-"""Tests on real processes that the credentials of nodes, clients and operators are separate and can be rotated."""
+"""Tests on real processes that the credentials of nodes, clients and operators are separate and can be renewed."""
 
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import threading
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
@@ -20,6 +22,7 @@ from txstore.client import Cluster
 from txstore.errors import AuthenticationFailed, Forbidden, StoreError
 from txstore.protocol.credentials import CLIENT, NODE, OPERATOR
 from txstore.protocol.ids import group_code
+from txstore.server.config.authority import Authority, Subject, to_text
 from txstore.server.config.data_dir import DataDir
 
 ROLES = (NODE, CLIENT, OPERATOR)
@@ -114,3 +117,51 @@ def test_all_credentials_are_replaced_under_load_and_no_request_fails(local_clus
         local_cluster.manage("renew-certificates")
         eventually(lambda: log_of(local_cluster, 1).count("connected to") >= before + 2 and load.done > 100)
     assert load.failures == []
+
+
+@pytest.mark.long
+def test_the_former_credentials_are_revoked_under_load(local_cluster: LocalCluster) -> None:
+    with Cluster.connect(local_cluster.endpoints(), secret=secret(local_cluster, CLIENT)) as outdated:
+        assert not is_refused(outdated)
+        with WriteLoad(local_cluster) as load:
+            local_cluster.manage("renew-certificates", "--revoke-former", "--overlap", "8")
+            eventually(lambda: is_refused(outdated))
+    local_cluster.secret = secret(local_cluster, CLIENT)
+    assert load.failures == []
+
+
+def openssl_authority(file: Path, *options: str | Path) -> Path:
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-noenc", "-keyout", "-", "-subj", f"/CN={file.stem}"]
+    file.write_bytes(subprocess.check_output([*command, *options], stderr=subprocess.DEVNULL))
+    return file
+
+
+@pytest.mark.long
+def test_an_intermediate_of_the_operator_replaces_the_authority_under_load(
+    local_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    root = Authority(openssl_authority(tmp_path / "root.pem").read_text())
+    new, application = openssl_authority(tmp_path / "new.pem", "-CA", tmp_path / "root.pem"), tmp_path / "shop.pem"
+    new.write_text(new.read_text() + to_text([root.certificate]))
+    old = DataDir(local_cluster.directory).authority()
+
+    def accepts(credential: str | Path) -> bool:
+        with Cluster.connect(local_cluster.endpoints(), secret=credential, timeout=TIMEOUT_S) as client:
+            return not is_refused(client)
+
+    with WriteLoad(local_cluster) as load:
+        for step, too_early in (("trust", "switch"), ("switch", "finish")):
+            with pytest.raises(subprocess.CalledProcessError):
+                local_cluster.manage("replace-authority", too_early, str(new))
+            local_cluster.manage("replace-authority", step, str(new))
+            if step == "trust":
+                local_cluster.manage("issue-credential", "shop", "--authority", str(new), "--output", str(application))
+            assert accepts(application)
+        local_cluster.manage("replace-authority", "finish", str(new))
+        done = load.done
+        eventually(lambda: load.done > done + 100)
+    local_cluster.secret = secret(local_cluster, CLIENT)
+    assert load.failures == []
+    assert accepts(application)
+    for other in (old, root):
+        assert not accepts(other.issue(Subject(OPERATOR)) + to_text([Authority(new.read_text()).certificate]))

@@ -40,10 +40,11 @@ class Subject:
     role: str
     name: str = "localhost"
     hosts: Sequence[str] = ()
+    rights: Sequence[str] = ()  # of an application
 
     def distinguished_name(self) -> x509.Name:
-        parts = [(NameOID.ORGANIZATIONAL_UNIT_NAME, self.role), (NameOID.COMMON_NAME, self.name[:64])]
-        return x509.Name([x509.NameAttribute(*part) for part in parts])
+        units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, each) for each in (self.role, *self.rights)]
+        return x509.Name([*units, x509.NameAttribute(NameOID.COMMON_NAME, self.name[:64])])
 
     def alternative_names(self) -> list[x509.GeneralName]:
         return list(map(_general_name, dict.fromkeys(self.hosts)))
@@ -88,6 +89,10 @@ class Authority:
             if each == self.certificate
             or not any(other != each and is_issued_by(other, each) for other in self.certificates)
         ]
+
+    def trusting(self, others: Iterable[x509.Certificate]) -> Authority:
+        """Returns this authority with exactly these certificates besides its chain."""
+        return Authority(_key_text(self._key) + to_text([*self.chain(), *others]))
 
     def issue(self, subject: Subject, lifetime: timedelta = LIFETIME) -> str:
         """Returns a bundle with a new key."""

@@ -211,17 +211,17 @@ class DataDir:
         """Lists the random secrets. `create` adds those that an older data directory lacks."""
         return (self.api_token_file, self.admin_password_file, self.django_secret_file)
 
-    def authority(self) -> Authority:
-        """Raises DataDirError if the authority's key is not here, or cannot be used."""
+    def authority(self, file: Path | None = None) -> Authority:
+        """Returns the cluster's authority, or the one in `file`. Raises DataDirError if it is missing or unusable."""
         from txstore.server.config.authority import Authority  # this import is slow, and most programs do not need it
 
-        try:
-            return Authority(self.authority_file.read_text())
-        except FileNotFoundError as error:
+        if file is None and not self.authority_file.exists():
             advice = f"`{UP}` creates it, unless you issue the certificates yourself"
-            raise DataDirError(f"There is no authority at {self.authority_file}: {advice}.") from error
+            raise DataDirError(f"There is no authority at {self.authority_file}: {advice}.")
+        try:
+            return Authority((file or self.authority_file).read_text())
         except (OSError, ValueError) as error:
-            raise DataDirError(f"{self.authority_file} cannot be used: {error}.") from error
+            raise DataDirError(f"{file or self.authority_file} cannot be used: {error}.") from error
 
     def create_certificates(self) -> None:
         """Creates the authority and the certificates, also in place of the plain secrets of txstore 0.3. Certificates

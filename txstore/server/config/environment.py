@@ -72,7 +72,9 @@ def broker(environment: Mapping[str, str], data_dir: DataDir) -> dict[str, Any]:
         }
     _require_scheme("TXSTORE_BROKER_URL", url, REDIS_SCHEMES, "redis://HOST:PORT/NUMBER")
     timeouts = {"socket_connect_timeout": CONNECT_S, "socket_keepalive": True, "health_check_interval": 10}
-    return {"url": url, "transport_options": timeouts}
+    # By itself, Celery would accept any certificate.
+    tls = {"use_ssl": {"ssl_cert_reqs": "required", "ssl_check_hostname": True}} if url.startswith("rediss:") else {}
+    return {"url": url, "transport_options": timeouts, **tls}
 
 
 def proxies(environment: Mapping[str, str]) -> int:

@@ -10,6 +10,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from rich.console import Console
 
 from txstore.errors import StoreError
+from txstore.server.config.data_dir import DataDirError
 from txstore.server.operations import subcommands
 
 
@@ -30,7 +31,7 @@ class Command(BaseCommand):
         self.stdout.ending = ""  # rich ends its lines itself
         try:
             _module(subcommand.replace("-", "_")).run(Console(file=self.stdout), **arguments)
-        except StoreError as error:
+        except (StoreError, DataDirError) as error:
             raise CommandError(str(error)) from error
 
 

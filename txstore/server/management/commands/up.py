@@ -16,6 +16,7 @@ from txstore.server.config import tls
 from txstore.server.config.data_dir import DataDir, DataDirError, private_files, write_if_changed
 from txstore.server.launcher import compiler, former_database, up
 from txstore.server.launcher.progress import ProgressDisplay
+from txstore.server.launcher.renewal import CertificateRenewer
 from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
 
 
@@ -72,8 +73,10 @@ class Command(BaseCommand):
 
         reporter = up.ReadinessReporter(data_dir, options, not_ready_reason, steps)
         supervisor = Supervisor(programs, environment, steps.print_line)
+        renewer = CertificateRenewer(data_dir, steps.print_line)
 
         def on_poll() -> float:
+            renewer.on_poll()
             up.check_is_member(options.host, supervisor.states())
             with suppress(OSError):  # if the disk is full, the next turn tries again
                 data_dir.record_removals()  # a node's folder may be deleted as soon as the node has exited

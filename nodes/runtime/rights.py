@@ -1,0 +1,168 @@
+"""Holds the messages of an application to the rights in its certificate (docs/how-to/access.md).
+
+An application is one user. The library's tables are reserved, so it reaches them only with the library's own
+statements, whose parameters are checked here. Whether another statement writes or changes the schema shows in its
+plan, so the gateway checks that against `Statement.lacks`.
+
+*Invariant*: a kind of message that is not listed here is refused.
+*Left out*: rights for single tables. Applications with the same right share the names of locks, feeds and jobs.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nodes.gateway.base.ownership import missing_right
+from txstore.errors import Forbidden
+from txstore.protocol import library_sql, messages
+from txstore.protocol.applications import (
+    ATOMIC,
+    FEEDS,
+    LOCKS,
+    MAPREDUCE,
+    MONITOR,
+    READ,
+    SCHEMA,
+    WRITE,
+    decision_prefix,
+    sql_user_right,
+)
+from txstore.protocol.credentials import Certificate
+from txstore.protocol.messages import ExecuteRequest, TxnRequest
+from txstore.protocol.requests import Statement
+
+# The gateway keeps those that need no right to the user's own transactions.
+_MESSAGES: dict[type, str] = {
+    messages.StatusRequest: "",
+    messages.BeginRequest: "",
+    messages.TxnLookupRequest: "",
+    messages.CancelRequest: "",
+    messages.AnnotateRequest: "",
+    messages.ShardsRequest: READ,
+    messages.TablesRequest: READ,
+    messages.DefinitionsRequest: READ,
+    messages.ChangesRequest: READ,
+    messages.TransactionsRequest: MONITOR,
+    messages.TransactionSearchRequest: MONITOR,
+    messages.TraceRequest: MONITOR,
+    messages.CommitsRequest: MONITOR,
+    messages.MetricsRequest: MONITOR,
+    messages.ActivityRequest: MONITOR,
+    messages.StatisticsRequest: MONITOR,
+    messages.TableSizesRequest: MONITOR,
+}
+# These may have any parameters, and need one of the rights.
+_STATEMENTS: dict[str, tuple[str, ...]] = {
+    library_sql.LOCK_CREATE: (LOCKS, FEEDS, MAPREDUCE),
+    **dict.fromkeys((library_sql.DECISION_CREATE, library_sql.DECISION_FIND, library_sql.DECISION_OLD), (ATOMIC,)),
+    **dict.fromkeys((library_sql.FEED_CREATE, library_sql.FEED_DELETE, library_sql.FEED_INSERT), (FEEDS,)),
+    **dict.fromkeys(library_sql.MAP_WRITES, (MAPREDUCE,)),
+}
+# These have the lock's name first. The numbers are the count of parameters, and the index of the owner or 0.
+_LOCK_STATEMENTS: dict[str, tuple[int, int]] = {
+    library_sql.LOCK_CLEAR: (2, 0),
+    library_sql.LOCK_AHEAD: (4, 0),
+    library_sql.LOCK_INSERT: (8, 5),
+    library_sql.LOCK_FENCE: (3, 0),
+    library_sql.LOCK_RENEW: (5, 3),
+    library_sql.LOCK_RELEASE: (4, 3),
+    library_sql.LOCK_LIST_ONE: (2, 0),
+    library_sql.LOCK_LIST_ALL: (2, 0),
+}
+
+
+def restrict(message: Any, application: Certificate) -> None:
+    """Makes the message one of the application's user, with no more than its rights. Raises Forbidden."""
+    if message.user in (0, application.user):
+        message.user = application.user
+    else:
+        _check_other_user(message, application)
+    if isinstance(message, ExecuteRequest):
+        message.request.statements = [_restricted(each, application) for each in message.request.statements]
+        message.request.conditions = [_restricted(each, application) for each in message.request.conditions]
+    elif isinstance(message, TxnRequest):
+        message.statements = [_restricted(each, application) for each in message.statements]
+    elif isinstance(message, messages.TablesRequest) and message.name == "txstore_decisions":
+        _require(application, ATOMIC, READ)
+    elif type(message) not in _MESSAGES:
+        raise Forbidden("an application may not ask for this; nothing happened")
+    elif right := _MESSAGES[type(message)]:
+        _require(application, right)
+
+
+def _check_other_user(message: Any, application: Certificate) -> None:
+    """With `txstore.backend`, an application adds its decision to the transaction of its SQL connection, and its
+    times to the trace of that."""
+    is_allowed = isinstance(message, messages.AnnotateRequest) or (
+        isinstance(message, TxnRequest)
+        and (message.op, message.seq, len(message.statements)) == (messages.RUN, 0, 1)
+        and _is_decision_insert(message.statements[0])
+    )
+    if not is_allowed:
+        raise Forbidden("an application may not act on behalf of another user; nothing happened")
+    if sql_user_right(message.user) not in application.rights:
+        raise Forbidden(
+            f"the credential {application.name} may not decide in a transaction of this user of the SQL server; "
+            "nothing happened. Issue it with --sql-user and that user's name"
+        )
+
+
+def _restricted(statement: Statement, application: Certificate) -> Statement:
+    if "txstore_" in statement.sql and (checked := _library_statement(statement, application)) is not None:
+        return checked
+    if statement.is_internal or statement.is_restore:
+        raise Forbidden("an application may not mark its own statements as internal or restored; nothing happened")
+    _require(application, READ)
+    statement.lacks = tuple([right for right in (WRITE, SCHEMA) if right not in application.rights])
+    return statement
+
+
+def _library_statement(statement: Statement, application: Certificate) -> Statement | None:
+    """Returns a trusted copy, without the options that could change its meaning, or None for another statement."""
+    sql, params = statement.sql, statement.params
+    if not isinstance(params, list):
+        return None
+    checked = Statement(sql, params, statement.expect_rows, is_internal=True, in_pages=statement.in_pages)
+    if sql in _STATEMENTS:
+        _require(application, *_STATEMENTS[sql])
+    elif sql in _LOCK_STATEMENTS and len(params) == _LOCK_STATEMENTS[sql][0]:
+        _require(application, _lock_right(params[0]))
+        checked.appends_timestamp = sql != library_sql.LOCK_RELEASE
+        if owner := _LOCK_STATEMENTS[sql][1]:
+            params[owner] = application.user
+    elif _is_decision_insert(statement):
+        _check_decisions(params[:: len(library_sql.DECISION_COLUMNS)], application)
+    elif len(params) <= library_sql.MAX_PARAMETERS and sql == library_sql.decision_delete(len(params) - 1):
+        _check_decisions(params[:1], application)
+    else:
+        return None
+    return checked
+
+
+def _is_decision_insert(statement: Statement) -> bool:
+    count = len(statement.params) if isinstance(statement.params, list) else 0
+    rows = count // len(library_sql.DECISION_COLUMNS)
+    return 0 < count <= library_sql.MAX_PARAMETERS and statement.sql == library_sql.decision_insert(rows)
+
+
+def _check_decisions(decision_ids: list[Any], application: Certificate) -> None:
+    _require(application, ATOMIC)
+    prefix = decision_prefix(application.user)
+    if not all(isinstance(each, str) and each.startswith(prefix) for each in decision_ids):
+        raise Forbidden("an application may change only its own decisions; nothing happened")
+
+
+def _lock_right(name: Any) -> str:
+    if isinstance(name, str):
+        if not name.startswith(library_sql.OWN_LOCKS):
+            return LOCKS
+        if name.startswith(library_sql.FEED_LOCKS):
+            return FEEDS
+        if name.startswith(library_sql.MAP_LOCKS):
+            return MAPREDUCE
+    raise Forbidden(f"the locks whose names begin with {library_sql.OWN_LOCKS!r} are the store's own; nothing happened")
+
+
+def _require(application: Certificate, *any_of: str) -> None:
+    if application.rights.isdisjoint(any_of):
+        raise missing_right(any_of[0])

@@ -1,0 +1,79 @@
+"""Holds the statements with which the library uses its reserved tables.
+
+The nodes let an application change these tables with exactly these texts (nodes/runtime/rights.py). So they are part of
+the protocol: a changed text is a new message.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+# -- named locks, for txstore/client/lock_table.py
+
+OWN_LOCKS, FEED_LOCKS, MAP_LOCKS = "txstore.", "txstore.feed:", "txstore.map."  # the beginnings of names
+LOCK_CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
+    name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
+    ticket BIGINT NOT NULL, expires BIGINT NOT NULL, PRIMARY KEY (name, claim)
+) SHARD BY (name)"""
+LOCK_CLEAR = "DELETE FROM txstore_locks WHERE name = $1 AND (claim = $2 OR expires <= $3)"
+LOCK_AHEAD = """SELECT claim FROM txstore_locks WHERE name = $1 AND claim <> $2 AND (lease <> '' OR ticket < $3)
+    AND NOT (is_shared AND $4) AND expires > $5 LIMIT 50"""
+LOCK_INSERT = "INSERT INTO txstore_locks VALUES ($1, $2, $3, $4, $5, $6, $7, $8::bigint + $9::bigint)"
+_HELD = "name = $1 AND claim = $2 AND lease = $3"
+_IS_OWNER = "(owner = $4::bigint OR $4::bigint = 0)"
+LOCK_FENCE = f"SELECT 1 FROM txstore_locks WHERE {_HELD} AND expires > $4"
+LOCK_RENEW = f"""UPDATE txstore_locks SET expires = $5::bigint + $6::bigint
+    WHERE {_HELD} AND {_IS_OWNER} AND expires > $6"""
+LOCK_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
+_LIST = """SELECT name, claim, lease <> '', is_shared, holder, owner, expires FROM txstore_locks
+    WHERE {} AND expires > $3 ORDER BY name, lease = '', ticket, claim LIMIT $2"""
+LOCK_LIST_ONE, LOCK_LIST_ALL = _LIST.format("name = $1"), _LIST.format("name > $1")
+
+# -- subscriptions, for txstore/feeds/subscription.py
+
+FEED_CREATE = "CREATE TABLE IF NOT EXISTS txstore_feeds (name TEXT PRIMARY KEY, position TEXT NOT NULL)"
+FEED_DELETE = "DELETE FROM txstore_feeds WHERE name = $1"
+FEED_INSERT = "INSERT INTO txstore_feeds VALUES ($1, $2)"
+
+# -- MapReduce, for txstore/mapreduce/table.py
+
+MAP_CREATE = """CREATE TABLE IF NOT EXISTS txstore_map_tasks (
+    job TEXT, shard TEXT, definition BYTEA NOT NULL, created_at TIMESTAMPTZ NOT NULL DEFAULT now(),
+    attempts INT NOT NULL DEFAULT 0, mapped BIGINT NOT NULL DEFAULT 0, error TEXT, result BYTEA,
+    PRIMARY KEY (job, shard))"""
+MAP_DELETE_OLD = "DELETE FROM txstore_map_tasks WHERE created_at < now() - interval '1 day'"
+MAP_INSERT = "INSERT INTO txstore_map_tasks (job, shard, definition) SELECT $1::text, unnest($2::text[]), $3::bytea"
+MAP_DELETE = "DELETE FROM txstore_map_tasks WHERE job = $1"
+_UPDATE = "UPDATE txstore_map_tasks SET {} WHERE job = $1 AND shard = $2 AND result IS NULL AND error IS NULL"
+MAP_BEGIN = _UPDATE.format("attempts = attempts + 1, mapped = 0") + " RETURNING attempts, definition"
+MAP_ADVANCE = _UPDATE.format("mapped = mapped + $3")
+MAP_FINISH = _UPDATE.format("result = $3")
+MAP_FAIL = _UPDATE.format("error = $3")
+MAP_WRITES = (MAP_CREATE, MAP_DELETE_OLD, MAP_INSERT, MAP_DELETE, MAP_BEGIN, MAP_ADVANCE, MAP_FINISH, MAP_FAIL)
+
+# -- distributed transactions, for txstore/atomic/decisions.py
+
+MAX_PARAMETERS = 6_000
+DECISION_CREATE = """CREATE TABLE IF NOT EXISTS txstore_decisions (
+    id TEXT, part INT, database TEXT NOT NULL, alias TEXT NOT NULL, prepared TIMESTAMPTZ NOT NULL,
+    decided TIMESTAMPTZ NOT NULL DEFAULT now(), expires TIMESTAMPTZ NOT NULL,
+    PRIMARY KEY (id, part), CHECK (decided < expires)
+) SHARD BY (id)"""
+DECISION_COLUMNS = "id", "part", "database", "alias", "prepared", "expires"
+DECISION_FIND = "SELECT database FROM txstore_decisions WHERE id = $1 AND part = $2"
+DECISION_OLD = "SELECT id, part FROM txstore_decisions WHERE database = $1 AND decided < $2 AND id LIKE $3 LIMIT $4"
+
+
+@lru_cache
+def decision_insert(count: int) -> str:
+    rows = (_parameters(1 + row * len(DECISION_COLUMNS), len(DECISION_COLUMNS)) for row in range(count))
+    return f"INSERT INTO txstore_decisions ({', '.join(DECISION_COLUMNS)}) VALUES ({'), ('.join(rows)})"
+
+
+@lru_cache
+def decision_delete(count: int) -> str:
+    return f"DELETE FROM txstore_decisions WHERE id = $1 AND part IN ({_parameters(2, count)})"
+
+
+def _parameters(first: int, count: int) -> str:
+    return ", ".join(f"${number}" for number in range(first, first + count))

@@ -1,0 +1,81 @@
+"""Issue an application's credential, as the file NAME.pem. Its earlier ones stay valid until they are revoked. Example:
+`issue-credential shop --rights atomic`."""
+
+import re
+from argparse import ArgumentParser
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from django.conf import settings
+from django.contrib.auth.models import User
+from django.core.management.base import CommandError
+from rich.console import Console
+
+from txstore.protocol.applications import ATOMIC, DEFAULT_RIGHTS, LOCKS, MONITOR, READ, RIGHTS, sql_user_right, user_of
+from txstore.protocol.credentials import APPLICATION
+from txstore.server import store
+from txstore.server.config.authority import AUTHORITY_LIFETIME, LIFETIME, Authority, Subject
+from txstore.server.config.data_dir import write_atomically
+from txstore.server.operations import credentials
+
+
+def add_arguments(parser: ArgumentParser) -> None:
+    parser.add_argument("name", help="the application's name")
+    parser.add_argument("--rights", default=",".join(DEFAULT_RIGHTS), help=f"of {', '.join(RIGHTS)} (%(default)s)")
+    parser.add_argument("--sql-user", help="the user of its database of txstore.backend, for distributed_atomic")
+    parser.add_argument("--days", type=float, default=LIFETIME.days, help="how long it is valid (%(default)s)")
+    parser.add_argument("--output", type=Path, help="the file to create (NAME.pem)")
+    parser.add_argument("--authority", type=Path, help="during replace-authority, the file of the new one")
+
+
+def run(console: Console, name: str, days: float, output: Path | None, **options: Any) -> None:
+    if not re.fullmatch(r"[a-z][a-z0-9_-]{0,62}", name):
+        raise CommandError("A name begins with a letter, and has up to 63 lowercase letters, digits, _ and -.")
+    if not 0 < days <= AUTHORITY_LIFETIME.days:
+        raise CommandError(f"--days is above 0 and at most {AUTHORITY_LIFETIME.days}.")
+    file = (output or Path(f"{name}.pem")).absolute()
+    if file.exists():
+        raise CommandError(f"{file} exists, so nothing was issued: name another file with --output.")
+    subject = Subject(APPLICATION, name, rights=_rights(options["rights"], options["sql_user"]))
+    bundle = _authority(options["authority"]).issue(subject, timedelta(days=days))
+    record = credentials.Record.of(bundle)
+    _save(record, file, bundle)
+    console.print(f"The credential of {name} is in {file}", soft_wrap=True, markup=False)
+    console.print(f"It has the rights {record.rights}, and expires on {record.expires:%Y-%m-%d}.", soft_wrap=True)
+
+
+def _save(record: credentials.Record, file: Path, bundle: str) -> None:
+    """Records the certificate first, so that no credential exists that cannot be revoked by its name."""
+    with store.operator_client() as cluster:
+        for other in credentials.listed(cluster):
+            if other.name != record.name and user_of(other.name) == user_of(record.name):
+                raise CommandError(f"{record.name} would share its user number with {other.name}: choose another name.")
+        credentials.save(cluster, [record])
+        try:
+            write_atomically(file, bundle)
+        except OSError as error:
+            credentials.revoke(cluster, [record])
+            raise CommandError(f"{file} cannot be written, so the credential was revoked again: {error}") from error
+
+
+def _rights(text: str, sql_user: str | None) -> list[str]:
+    rights = list(dict.fromkeys(each.strip() for each in text.split(",")))
+    for right in rights:
+        if right not in RIGHTS:
+            raise CommandError(f"{right!r} is not a right. These are: {', '.join(RIGHTS)}.")
+        if right not in (ATOMIC, LOCKS, MONITOR) and READ not in rights:
+            raise CommandError(f"The right {right} also needs {READ}.")
+    if sql_user is None:
+        return rights
+    if (user := User.objects.filter(username=sql_user).first()) is None:
+        raise CommandError(f"There is no user {sql_user}.")
+    return [*rights, sql_user_right(user.pk)]
+
+
+def _authority(file: Path | None) -> Authority:
+    current: Authority = settings.DATA_DIR.authority()
+    chosen: Authority = settings.DATA_DIR.authority(file)
+    if chosen.certificate not in current.trusted():
+        raise CommandError(f"The cluster does not trust {file}: run `replace-authority trust` first.")
+    return chosen.trusting(current.certificates)

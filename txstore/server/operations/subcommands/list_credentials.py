@@ -1,0 +1,25 @@
+"""List the credentials of applications, and all revoked certificates."""
+
+from typing import Any
+
+from django.utils import timezone
+from rich.console import Console
+
+from txstore.protocol.applications import user_of
+from txstore.protocol.credentials import APPLICATION
+from txstore.server import store
+from txstore.server.operations import credentials
+
+
+def run(console: Console, **_: Any) -> None:
+    with store.operator_client() as cluster:
+        rows = [("name", "serial", "state", "expires", "user", "rights"), *map(_row, credentials.listed(cluster))]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        console.print("  ".join(map(str.ljust, row, widths)).rstrip(), soft_wrap=True, markup=False)
+
+
+def _row(record: credentials.Record) -> tuple[str, ...]:
+    state = "revoked" if record.is_revoked else "expired" if record.expires < timezone.now() else "valid"
+    holder = (str(user_of(record.name)), record.rights) if record.role == APPLICATION else ("0", record.role)
+    return record.name, record.serial[:12], state, f"{record.expires:%Y-%m-%d}", *holder
