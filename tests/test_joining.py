@@ -227,7 +227,7 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     data_dir: DataDir, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.DATA_DIR = data_dir
-    for name, begin in (("_cluster", None), ("_previous", None), ("_addresses", []), ("REFRESH_INTERVAL_S", 0.0)):
+    for name, begin in (("_cluster", None), ("_previous", None), ("_options", {}), ("REFRESH_INTERVAL_S", 0.0)):
         monkeypatch.setattr(store, name, begin)
     monkeypatch.setattr(store, "_refresh_at", 0.0)
     dialled: list[str] = []
@@ -238,7 +238,7 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
         def close(self) -> None:
             self.is_closed = True
 
-    def connect(addresses: str, secret: Path, max_connections: int) -> Client:
+    def connect(addresses: str, secret: Path, local_node: str, max_connections: int) -> Client:
         dialled.append(addresses)
         return Client()
 

@@ -32,6 +32,15 @@ def test_calls_go_to_the_recommended_node(node: MakeNode, client: MakeClient) ->
     assert served_by(cluster, 6) == [1, 2, 2, 2, 2, 2]
 
 
+def test_the_local_node_gets_all_calls_while_it_answers(node: MakeNode, client: MakeClient) -> None:
+    nodes = nodes_with_hints(node, 1, 1, 1)
+    cluster = client(*nodes, local_node="{}:{}".format(*nodes[2].address))
+    assert served_by(cluster, 4) == [3, 3, 3, 3]
+    nodes[2].kill()
+    cluster.query("SELECT 1")
+    assert 3 not in served_by(cluster, 4)
+
+
 def test_without_a_gateway_hint_each_call_begins_with_another_node(node: MakeNode, client: MakeClient) -> None:
     cluster = client(*nodes_with_hints(node, 0, 0, 0))
     assert served_by(cluster, 6) == [1, 2, 3, 1, 2, 3]

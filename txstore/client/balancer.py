@@ -2,7 +2,8 @@
 
 A node that failed or fell silent is *suspect* until it answers again. Every SUSPECT_S, one call tries it first to see
 whether it is back. Replies recommend a gateway, which then comes first unless it is suspect. If that gateway reports
-that it is overloaded, the client returns to round robin for SPREAD_S.
+that it is overloaded, the client returns to round robin for SPREAD_S. A client that has a *local* node
+puts that first instead, so that the failure of another host leaves no call of it unanswered.
 
 *Invariant*: a call's candidates contain each node once.
 """
@@ -38,7 +39,8 @@ class Candidates:
 class LoadBalancer:
     """Tracks the nodes 0 to `count` - 1, and is thread-safe."""
 
-    def __init__(self, count: int, env: ClientEnvironment) -> None:
+    def __init__(self, count: int, env: ClientEnvironment, local: int = ANY) -> None:
+        self._local = local
         self._now = env.now
         self._count = count
         self._round_robin = itertools.count(int(env.random() * count))
@@ -49,7 +51,7 @@ class LoadBalancer:
 
     def gateways(self) -> Candidates:
         """Returns the candidates, with the recommended gateway first."""
-        return self.candidates(self._preferred)
+        return self.candidates(self._preferred if self._local == ANY else self._local)
 
     def on_gateway_hint(self, sender: int, node: int) -> None:
         """Records that the node `sender` recommends `node` as the gateway."""
@@ -63,7 +65,7 @@ class LoadBalancer:
 
     def candidates(self, first: int = ANY) -> Candidates:
         """Returns all nodes, beginning with `first` unless it is suspect."""
-        return self._starting_at(next(self._round_robin), first)
+        return self._starting_at(next(self._round_robin), self._local if first == ANY else first)
 
     def in_order(self) -> Candidates:
         """Returns all nodes in a fixed order, with the suspects last."""

@@ -18,6 +18,7 @@ import msgspec
 
 from txstore.client import arguments
 from txstore.client.arguments import AsOf, Duration
+from txstore.client.balancer import ANY
 from txstore.client.environment import ClientEnvironment
 from txstore.client.exchange import Response
 from txstore.client.feeds import FeedMixin
@@ -63,6 +64,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         max_connections: int = 64,
         idle_timeout: float = 60.0,
         connect_timeout: float = 1.0,
+        local_node: str = "",
         env: ClientEnvironment | None = None,
     ) -> Self:
         """Returns a client for the nodes at `"host:port,host:port"`, without connecting yet. Raises ValueError for a
@@ -71,12 +73,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         `secret` is a credential, whose certificate decides what the client may do. Pass the contents of its file,
         or its path, which is reread when the file changes. `timeout` is the default for each call. A call waits if
         all `max_connections` connections to each node are busy. An idle connection is kept for `idle_timeout`, and a
-        node that does not answer within `connect_timeout` is skipped. All times are in seconds.
+        node that does not answer within `connect_timeout` is skipped. All times are in seconds. `local_node` is one of
+        the addresses, which gets all calls while it answers.
         """
         credential = load_credential(secret)
         nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
         limits = PoolLimits(max_connections, idle_timeout, connect_timeout)
-        return cls(ConnectionPool(nodes, credential, env or cls._env(), limits), timeout)
+        local = nodes.index(arguments.address(local_node)) if local_node else ANY
+        return cls(ConnectionPool(nodes, credential, env or cls._env(), limits, local), timeout)
 
     def on_behalf_of(self, user: int) -> Self:
         """Returns a client whose transactions belong to `user`. It is cheap to create, shares this client's

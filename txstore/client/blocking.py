@@ -151,6 +151,7 @@ class Cluster:
         max_connections: int = 64,
         idle_timeout: float = 60.0,
         connect_timeout: float = 1.0,
+        local_node: str = "",
         env: ClientEnvironment | None = None,
     ) -> Cluster:
         """Returns a client for the nodes at `"host:port,host:port"`. `BaseCluster.connect` describes the options."""
@@ -161,6 +162,7 @@ class Cluster:
                 timeout=timeout,
                 max_connections=max_connections,
                 idle_timeout=idle_timeout,
+                local_node=local_node,
                 connect_timeout=connect_timeout,
                 env=env,
             )

@@ -144,12 +144,18 @@ class ConnectionPool:
     """Holds connections to the nodes at `addresses`. It is thread-safe, and safe to fork at any time."""
 
     def __init__(
-        self, addresses: Sequence[Address], credential: Credential, env: ClientEnvironment, limits: PoolLimits
+        self,
+        addresses: Sequence[Address],
+        credential: Credential,
+        env: ClientEnvironment,
+        limits: PoolLimits,
+        local: int = ANY,
     ) -> None:
         self.env = env
         self._addresses = list(addresses)
         self._credential = credential
         self._limits = limits
+        self._local = local
         self._request_ids = itertools.count(1)
         self._node_of: dict[int, int] = {}  # node number from the handshake -> index of its address
         self._cluster_id = b""
@@ -160,7 +166,7 @@ class ConnectionPool:
     def _reset(self) -> None:
         """Resets the pool to its empty state."""
         count = len(self._addresses)
-        self._balancer = LoadBalancer(count, self.env)
+        self._balancer = LoadBalancer(count, self.env, self._local)
         self._slots = ConnectionSlots(count, self._limits.connections, self.env.new_wakeup)
         self._lock = threading.Lock()
         self._idle: list[deque[tuple[float, Connection]]] = [deque() for _ in range(count)]

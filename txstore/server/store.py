@@ -10,7 +10,7 @@ import threading
 import time
 from contextlib import suppress
 from functools import cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from django.conf import settings
 
@@ -27,7 +27,7 @@ CONNECTIONS = 128  # per node; this exceeds the web server's threads, so they ne
 _lock = threading.Lock()
 _cluster: Cluster | None = None
 _previous: Cluster | None = None
-_addresses: list[str] = []
+_options: dict[str, Any] = {}
 _refresh_at = 0.0
 
 
@@ -74,14 +74,13 @@ def operator_client() -> Cluster:
 def _refresh() -> None:
     """Replaces the client if the nodes' addresses have changed. It keeps the client if the data directory is
     unreadable."""
-    global _cluster, _previous, _addresses, _refresh_at
-    addresses = _addresses
+    global _cluster, _previous, _options, _refresh_at
+    options = _options
     with suppress(DataDirError, OSError):
-        addresses = settings.DATA_DIR.node_addresses() or _addresses
-    if addresses != _addresses:
-        secret = settings.DATA_DIR.cluster_secret_file
-        client = Cluster.connect(",".join(addresses), secret=secret, max_connections=CONNECTIONS)
+        options = settings.DATA_DIR.client_options() or _options
+    if options != _options:
+        client = Cluster.connect(**options, max_connections=CONNECTIONS)
         if _previous is not None:
             _previous.close()
-        _cluster, _previous, _addresses = client, _cluster, addresses
+        _cluster, _previous, _options = client, _cluster, options
     _refresh_at = time.monotonic() + REFRESH_INTERVAL_S

@@ -29,7 +29,7 @@ def docs_cluster(local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, s
     monkeypatch.setenv("TXSTORE_HOME", str(local_cluster.directory))
     settings.DATA_DIR = DataDir(local_cluster.directory)
     monkeypatch.setattr(store, "_cluster", None)
-    monkeypatch.setattr(store, "_addresses", [])
+    monkeypatch.setattr(store, "_options", {})
     yield local_cluster
     if store._cluster is not None:
         store._cluster.close()

@@ -202,6 +202,13 @@ class DataDir:
         known = self._initial_addresses() | self.joined_addresses()
         return [address for node, address in known.items() if not self.was_removed(node)]
 
+    def client_options(self) -> dict[str, Any]:
+        """Returns the arguments of `Cluster.connect` for the servers, or {} before the first `up`. A host prefers its
+        own node once that is a member."""
+        host, addresses = self.host(), ",".join(self.node_addresses())
+        local = host.at(host.node_port) if host and host in self.hosts() else ""
+        return {"addresses": addresses, "secret": self.cluster_secret_file, "local_node": local} if addresses else {}
+
     def credential_file(self, role: str) -> Path:
         """Returns the credential file of the role `node`, `client` or `operator`."""
         files = {"node": self.node_secret_file, "client": self.cluster_secret_file}

@@ -53,7 +53,7 @@ class PgwireServer:
         self._unauthenticated: dict[FrontendChannel, str] = {}
         self._sessions: dict[bytes, SqlSession] = {}  # by the key that cancels their statements
         self._users: dict[int, UserState] = {}
-        self._addresses: list[str] = []
+        self._options: dict[str, object] = {}
         self._cluster: AsyncCluster | None = None
         self._has_cluster = False
         self._hub = NotificationHub(lambda: self._client(0))
@@ -80,12 +80,9 @@ class PgwireServer:
     def _find_nodes(self) -> None:
         """An open transaction keeps using the former client."""
         with suppress(DataDirError, OSError):
-            if (addresses := settings.DATA_DIR.node_addresses()) not in ([], self._addresses):
-                secret = settings.DATA_DIR.cluster_secret_file
-                self._cluster = AsyncCluster.connect(
-                    ",".join(addresses), secret=secret, max_connections=NODE_CONNECTIONS
-                )
-                self._addresses = addresses
+            if (options := settings.DATA_DIR.client_options()) not in ({}, self._options):
+                self._cluster = AsyncCluster.connect(**options, max_connections=NODE_CONNECTIONS)
+                self._options = options
 
     def _client(self, user: int) -> AsyncCluster:
         if self._cluster is None:
