@@ -135,7 +135,7 @@ services:
 
   worker:
     <<: *front
-    command: [python, -m, celery, --app, txstore.celery, worker, --pool=threads, --concurrency=4, --without-gossip,
+    command: [python, -m, celery, --app, txstore.celery, worker, --pool=threads, --concurrency=8, --without-gossip,
               --without-mingle]
     # The worker executes the admin's operations. Without operator-secret, only `manage.py cluster` can run them.
     secrets: [cluster-secret, operator-secret, django-secret-key, broker-url]

@@ -62,7 +62,7 @@ class WebServer:
         """Runs `manage.py` on this server's data directory and returns its output."""
         command = [sys.executable, str(ROOT / "manage.py"), *arguments]
         result = subprocess.run(command, env=self._environment, capture_output=True, text=True, timeout=timeout)
-        assert result.returncode == 0, result
+        assert result.returncode == 0, result.stdout + result.stderr
         return result.stdout
 
     def prepare(self) -> None:
@@ -81,11 +81,11 @@ class WebServer:
         eventually(lambda: self._is_up() or self._process.poll() is not None)
         assert self._process.poll() is None, self.log.read_text()
 
-    def start_worker(self) -> subprocess.Popen[bytes]:
+    def start_worker(self, *options: str) -> subprocess.Popen[bytes]:
         """Starts the Celery worker, which executes the operations requested over REST and in the admin."""
         celery = ["-m", "celery", "--app", "txstore.celery", "worker", "--pool=threads", "--without-gossip"]
         with self.log.with_name("worker").open("ab") as log:
-            command = [*die_with_parent(), sys.executable, *celery, "--without-mingle"]
+            command = [*die_with_parent(), sys.executable, *celery, "--without-mingle", *options]
             self._worker = subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=log, stderr=log)
         return self._worker
 

@@ -53,7 +53,7 @@ def test_a_survivor_that_has_restarted_its_programs_shows_the_outage_and_reports
             eventually(lambda: web.status_of("/readyz") == 503)
             web.stop()
             web.start()
-            web.start_worker()
+            web.start_worker("--concurrency=8")
             web.start_beat()
             eventually(lambda: {("node_answers", "n2"), ("node_answers", "n3"), ("group_leader", "s0")} <= reported())
             admin = web.admin()

@@ -231,6 +231,7 @@ def test_thousands_of_tokens_and_concurrent_writers_on_both_hosts(first, second,
 @pytest.mark.long
 def test_a_restore_into_a_new_cluster_brings_the_users_back(first, web, tmp_path):
     token = new_user(first, "heidi")
+    first("store.cluster().execute('CREATE TABLE notes (id INT PRIMARY KEY)', timeout=60); None")
     web.manage("backup", str(tmp_path / "backups"))
     with running_cluster(tmp_path / "new", nodes=1, replicas=1, shards=1) as new:
         WebServer(new).manage("prepare")  # with secrets of its own

@@ -292,7 +292,8 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
         commands["archiver"] = [sys.executable, "-m", "txstore.server.backups"]
     if with_celery:
         # The pool uses threads, because a pool of processes would outlive a killed worker.
-        pool = ["--pool=threads", "--concurrency=4", "--without-gossip", "--without-mingle"]
+        # During an outage, the canary, the probes and the notifications each hold some of them for seconds.
+        pool = ["--pool=threads", "--concurrency=8", "--without-gossip", "--without-mingle"]
         commands |= {"worker": [*celery, "worker", *pool], "beat": [*celery, "beat", "--pidfile="]}
     return [
         Program(name, command, data_dir.log_file(name), restart_s=1.0, restart_s_max=MAX_BACKOFF_S)
