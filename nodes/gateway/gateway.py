@@ -59,6 +59,7 @@ from txstore.errors import (
     internal_error,
 )
 from txstore.protocol import ids
+from txstore.protocol.applications import limit_of
 from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
 
 MAX_STATEMENTS = 1_000
@@ -133,9 +134,9 @@ class Gateway(Services):
 
     def admit(self, request: Request, user: int = 0) -> None:
         """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit."""
-        if user and self._in_flight[user] > MAX_IN_FLIGHT_PER_USER:
+        if user and self._in_flight[user] > limit_of(user, MAX_IN_FLIGHT_PER_USER):
             message = (
-                f"has {MAX_IN_FLIGHT_PER_USER} requests of this user under way, which is the limit; nothing happened"
+                f"has {self._in_flight[user] - 1} requests of this user under way, which is the limit; nothing happened"
             )
             raise TooManyRequests(f"n{self.host.node} {message}")
         if not request.statements:

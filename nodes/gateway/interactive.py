@@ -51,7 +51,8 @@ from txstore.errors import (
     TransactionAborted,
     Unavailable,
 )
-from txstore.protocol import applications, ids
+from txstore.protocol import ids
+from txstore.protocol.applications import limit_of
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
 from txstore.protocol.requests import (
     ABORTED,
@@ -71,7 +72,6 @@ MAX_SAVEPOINTS = 100
 CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
 MAX_OPEN = 1_000
-MAX_OPEN_PER_APPLICATION = 500
 MAX_OPEN_PER_USER = 50  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000
 BEGIN_MS = 10_000
@@ -338,7 +338,7 @@ class InteractiveTxns:
         node, constants = ids.node_name(self.host.node), self.host.constants
         if len(self.open) >= MAX_OPEN:
             raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened")
-        limit = MAX_OPEN_PER_APPLICATION if user in applications.USERS else MAX_OPEN_PER_USER
+        limit = limit_of(user, MAX_OPEN_PER_USER)
         if user and not only_waits and self._open_count(user) >= limit:
             reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
             raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)

@@ -37,6 +37,7 @@ from nodes.workers.fork_server import ForkServer
 from nodes.workers.priority import EXITED, SLEEPING, PostgresBackend, ProcessHandle
 from nodes.workers.tasks import BackendConnected, Maintenance, TaskResult, WorkerReady, WorkerTask, replies, task_frame
 from txstore.errors import StoreError, TooLarge, TooManyRequests, Unavailable
+from txstore.protocol.applications import limit_of
 from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder, FrameError
 
 MAX_WORKERS = 16  # per node; they share the CPU time that the node itself leaves
@@ -236,8 +237,9 @@ class WorkerPool:
         function."""
         pending = PendingTask(task, result_type, user, callback)
         waiting = self._waiting.setdefault(QueueKey(pending.flow, False), deque())
-        if user and len(waiting) + len(self._waiting.get(QueueKey(pending.flow, True), ())) >= MAX_WAITING:
-            message = f"this user already has the maximum of {MAX_WAITING} long statements waiting; nothing happened"
+        limit = limit_of(user, MAX_WAITING)
+        if user and len(waiting) + len(self._waiting.get(QueueKey(pending.flow, True), ())) >= limit:
+            message = f"this user already has the maximum of {limit} long statements waiting; nothing happened"
             self._loop.call_soon(pending.end, None, TooManyRequests(message))
             return pending.cancel
         waiting.append(pending)

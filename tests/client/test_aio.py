@@ -22,6 +22,7 @@ from tests.client.fake_node import (
 from tests.support.certificates import SECRET
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import aio
+from txstore.client.pool import MAX_DIALS
 from txstore.errors import Unavailable
 
 MakeNode = Callable[..., FakeNode]
@@ -222,3 +223,32 @@ def test_a_client_refuses_another_loop_while_its_loop_is_open(node: MakeNode, ru
         await asyncio.to_thread(elsewhere)
 
     run_scenario(scenario)
+
+
+def test_a_burst_of_calls_dials_only_a_few_times_at_once_and_shares_the_failure() -> None:
+    class Counting(aio.AsyncioEnvironment):
+        running = peak = refused = 0
+
+        async def dial(self, address: tuple[str, int], seconds: float) -> aio.AsyncSocket:
+            if address[1] == 1:
+                self.refused += 1
+                await asyncio.sleep(0)
+                raise ConnectionRefusedError
+            self.running += 1
+            self.peak = max(self.peak, self.running)
+            try:
+                return await super().dial(address, seconds)
+            finally:
+                self.running -= 1
+
+    async def burst() -> None:
+        options = {"secret": SECRET, "timeout": TIMEOUT_S, "connect_timeout": TIMEOUT_S, "env": env}
+        async with aio.AsyncCluster.connect("127.0.0.1:1,{}:{}".format(*node.address), **options) as cluster:
+            await asyncio.gather(*(cluster.execute("SELECT 1") for _ in range(40)))
+
+    node, env = FakeNode(1), Counting()
+    try:
+        asyncio.run(burst())
+    finally:
+        node.kill()
+    assert (env.peak, env.refused) == (MAX_DIALS, MAX_DIALS)

@@ -70,8 +70,11 @@ class Connection:
         self._bodies: deque[bytes] = deque()  # complete messages that `receive` has not returned yet
 
     @classmethod
-    async def open(cls, env: ClientEnvironment, address: Address, bundle: Bundle, seconds: float) -> Connection:
-        """Connects and authenticates within `seconds`. Raises Unreachable or AuthenticationFailed."""
+    async def open(
+        cls, env: ClientEnvironment, address: Address, bundle: Bundle, seconds: float, grace_s: float = 0.0
+    ) -> Connection:
+        """Connects and authenticates within `seconds`. A node that has shown its certificate is alive, and gets
+        `grace_s` more, because a new attempt would only add to its load. Raises Unreachable or AuthenticationFailed."""
         deadline, name = Deadline(env, seconds), "{}:{}".format(*address)
         try:
             connected = await env.dial(address, seconds)
@@ -79,7 +82,7 @@ class Connection:
             raise Unreachable(f"{name} cannot be reached: {error}") from error
         connection = cls(env, name, connected, bundle)
         try:
-            await connection._run_handshake(deadline)
+            await connection._run_handshake(deadline, grace_s)
         except OSError as error:
             connection.close()
             raise Unreachable(f"{name} did not finish the handshake: {error}") from error
@@ -118,7 +121,7 @@ class Connection:
         """Drops the connection without notifying the node."""
         self._socket.abandon()
 
-    async def _run_handshake(self, deadline: Deadline) -> None:
+    async def _run_handshake(self, deadline: Deadline, grace_s: float) -> None:
         try:
             self._feed(b"")
             while not self._tls.is_established:
@@ -126,6 +129,7 @@ class Connection:
                     await self._socket.send(output, deadline.left())
                 self._feed(await self._receive_chunk(deadline.left()))
             peer_certificate(self._tls, is_dialler=True)
+            deadline = deadline.minus(-grace_s)
             await self._socket.send(self._tls.output(), deadline.left())
             node = read_introduction(await self.receive(deadline.left()))
         except FrameError as error:

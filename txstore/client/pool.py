@@ -36,6 +36,9 @@ from txstore.protocol.frames import FrameError
 from txstore.protocol.messages import ErrorResponse, ExecuteResponse, FromClient, StatusRequest, StatusResponse
 
 PROBE_AFTER_S = 0.5
+# A handshake takes milliseconds of CPU time. If hundreds shared that, as after a failover, none would finish in time.
+MAX_DIALS = 4  # to one node at once
+IN_USE = "that a node may have stayed in use (max_connections)"
 FORKED = (
     "the cluster was rebuilt with `recover`, and this client has also met it as it was before, so it may have seen "
     "transactions that are lost: stop the old nodes, and restart this program"
@@ -60,10 +63,11 @@ class _Waiter:
 class ConnectionSlots:
     """Counts connections to the nodes 0 to `count` - 1, and is thread-safe."""
 
-    def __init__(self, count: int, max_in_use: int, new_wakeup: Callable[[], Wakeup]) -> None:
+    def __init__(self, count: int, max_in_use: int, new_wakeup: Callable[[], Wakeup], why_busy: str = IN_USE) -> None:
         self.is_closed = False
         self._max_in_use = max_in_use
         self._new_wakeup = new_wakeup
+        self._why_busy = why_busy
         self._lock = threading.Lock()
         self._in_use = [0] * count
         self._queue: deque[_Waiter] = deque()
@@ -113,7 +117,7 @@ class ConnectionSlots:
             return waiter.node
         self._refuse_if_closed()
         waiter.nodes.clear()
-        raise NodeDown(f"all {self._max_in_use} connections that a node may have stayed in use (max_connections)")
+        raise NodeDown(f"all {self._max_in_use} connections {self._why_busy}")
 
     def _dequeue(self, waiter: _Waiter) -> int:
         """Removes the waiter from the queue. Returns the node that it was granted, or -1."""
@@ -168,6 +172,8 @@ class ConnectionPool:
         count = len(self._addresses)
         self._balancer = LoadBalancer(count, self.env, self._local)
         self._slots = ConnectionSlots(count, self._limits.connections, self.env.new_wakeup)
+        self._dials = ConnectionSlots(count, MAX_DIALS, self.env.new_wakeup, "are still in their handshake")
+        self._dial_errors: dict[int, NodeDown] = {}  # the latest of each node
         self._lock = threading.Lock()
         self._idle: list[deque[tuple[float, Connection]]] = [deque() for _ in range(count)]
         self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
@@ -212,6 +218,7 @@ class ConnectionPool:
         if self.env.owner_changed():
             self.abandon_connections()
         self._slots.close()
+        self._dials.close()
         for node in range(len(self._addresses)):
             self._close_idle(node)
 
@@ -261,6 +268,18 @@ class ConnectionPool:
 
     async def _checkout(self, node: int, deadline: Deadline) -> Connection:
         """Returns a checked idle connection or a new one. Raises NodeDown if neither is available in time."""
+        if (connection := await self._take_idle(node, deadline)) is not None:
+            return connection
+        dials, earlier = self._dials, self._dial_errors.get(node)
+        await dials.acquire([node], deadline)
+        try:
+            if (error := self._dial_errors.get(node)) is not earlier:  # a dial ahead in the queue has failed
+                raise NodeDown(str(error))
+            return await self._take_idle(node, deadline) or await self._dial(node, deadline)
+        finally:
+            dials.release(node)
+
+    async def _take_idle(self, node: int, deadline: Deadline) -> Connection | None:
         if self._has_seen_fork:
             raise NodeDown(FORKED)
         with self._lock:
@@ -274,15 +293,18 @@ class ConnectionPool:
                 self._close_idle(node)
             elif not self._needs_probe(node, since) or await self._is_alive(node, connection, deadline):
                 return connection
-        return await self._dial(node, deadline)
+        return None
 
     async def _dial(self, node: int, deadline: Deadline) -> Connection:
         address, seconds = self._addresses[node], self._seconds(deadline)
+        grace_s = max(0.0, min(seconds, (deadline.left() - seconds) / 4))  # leaves time to try other nodes
         try:
-            connection = await Connection.open(self.env, address, self._credential(), seconds)
+            connection = await Connection.open(self.env, address, self._credential(), seconds, grace_s)
         except (OSError, FrameError) as error:
             self._balancer.suspect(node)
-            raise NodeDown("{}:{}: {}".format(*address, error)) from error
+            reason = "{}:{}: {}".format(*address, error)
+            self._dial_errors[node] = NodeDown(reason)
+            raise NodeDown(reason) from error
         except StoreError:
             self._balancer.suspect(node)
             raise

@@ -22,7 +22,7 @@ from typing import Any, Generic, TypeVar
 
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.applications import user_of
-from txstore.protocol.tls import fork_lock
+from txstore.protocol.tls import CURVE, fork_lock
 
 NODE, CLIENT, OPERATOR, APPLICATION = "node", "client", "operator", "application"
 ROLES = (NODE, CLIENT, OPERATOR, APPLICATION)
@@ -90,6 +90,7 @@ class Bundle:
 
     def _context(self, context: ssl.SSLContext) -> ssl.SSLContext:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.set_ecdh_curve(CURVE)
         context.check_hostname = False  # the role identifies a node, at any address
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN

@@ -57,7 +57,7 @@ def test_each_example_runs_more_than_once_and_prints_what_its_page_shows(
             text=True,
             timeout=TIMEOUT_S,
         )
-        assert (run.returncode, run.stderr, run.stdout) == (0, "", expected)
+        assert (run.returncode, run.stderr, run.stdout) == (0, "", expected), run.stderr
 
 
 @pytest.mark.long

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from django.core.exceptions import ImproperlyConfigured
 
 from txstore.protocol.credentials import Reloading
+from txstore.protocol.tls import CURVE
 from txstore.server.config.data_dir import DataDir
 
 WEB, SQL = "WEB", "SQL"
@@ -81,6 +82,7 @@ def _load(certificate: Path | str, key: Path | str) -> TlsConfig:
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ecdh_curve(CURVE)
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.load_cert_chain(certificate, key, password="")
     loaded = x509.load_pem_x509_certificate(Path(certificate).read_bytes())
