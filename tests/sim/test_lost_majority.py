@@ -103,7 +103,8 @@ class Disasters:
         if not node.disk.is_damaged and not node.stores.damaged:
             self.copies.append(DiskCopy(node, self.rng))
 
-    def check(self) -> Counter[str]:
+    def check_copies(self, starts: int) -> None:
+        """Also starts some of the survivors that have lost transactions."""
         for copy in self.copies:
             with closing(copy.stores):
                 try:
@@ -111,8 +112,11 @@ class Disasters:
                 except Unrecoverable:
                     self.seen["refused"] += 1
                     continue
-                if rebuilt.lost and copy.point.ts > self.simulation.setup_ts and self.seen["served"] < 2:
+                if rebuilt.lost and copy.point.ts > self.simulation.setup_ts and self.seen["served"] < starts:
                     self._check_serves(copy, rebuilt)
+
+    def check(self) -> Counter[str]:
+        self.check_copies(starts=2)
         rebuilt = self._recover(self.at_rest)
         assert not rebuilt.lost
         assert self.at_rest.point.ts >= self.model.max_commit_ts
@@ -326,4 +330,4 @@ NAIVE = {
 def test_a_naive_choice_of_the_point_fails(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*NAIVE[way])
     with pytest.raises(Violation, match="prefix"):
-        [Disasters(seed, "calm").check() for seed in range(10)]
+        [Disasters(seed, "calm").check_copies(starts=0) for seed in range(10)]
