@@ -13,6 +13,8 @@ Many users could keep all workers busy with tasks that are not yet known to be l
 *foreground* tasks run at once, and they count as long sooner. Interactive flows have their own quota. A new worker is
 slow until PostgreSQL has filled its caches, so one warm worker is reserved for interactive flows.
 
+The log of continuous backups has a flow that never goes to the background, because it must keep up with the commits.
+
 *Invariants*: `callback` is called exactly once, after `submit` has returned, unless the task is cancelled first. A flow
 has at most MAX_PER_FLOW workers. At most MAX_LONG long tasks run, so short ones never wait for their end. A task is
 started at most twice.
@@ -66,6 +68,7 @@ log = logging.getLogger("txstore.node")
 class Flow(NamedTuple):
     user: int
     is_for_scans: bool
+    is_for_archiver: bool = False
 
 
 class QueueKey(NamedTuple):
@@ -83,7 +86,7 @@ class PendingTask:
     def __init__(self, task: WorkerTask, result_type: Any, user: int, callback: WorkCallback) -> None:
         self.task = task
         self.result_type = result_type
-        self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)))
+        self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)), _is_for_archiver(task))
         self.callback = callback
         self.worker: Worker | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -100,6 +103,11 @@ class PendingTask:
         self.is_done, self.callback = True, _ignore_result
         if self.timer is not None:
             self.timer.cancel()
+
+
+def _is_for_archiver(task: WorkerTask) -> bool:
+    work = task.work
+    return isinstance(work, ReadRows) and any(f.versions is not None and f.versions.is_urgent for f in work.fragments)
 
 
 class Worker(asyncio.Protocol):
@@ -300,7 +308,7 @@ class WorkerPool:
         count = min(len(self._waiting[queue]), MAX_PER_FLOW - self._busy.get(queue.flow, 0))
         if queue.is_long:
             return min(count, MAX_LONG - self._count_long())
-        if not self._is_contended or self._needs_background(queue):
+        if not self._is_contended or self._needs_background(queue) or queue.flow.is_for_archiver:
             return count
         flows = [each.foreground_flow for each in self._workers if each.foreground_flow is not None]
         is_interactive = self._usage.is_interactive(queue.flow)
@@ -314,7 +322,7 @@ class WorkerPool:
         return sum(each.is_background for each in self._workers)
 
     def _needs_background(self, queue: QueueKey) -> bool:
-        return queue.is_long or self._usage.is_heavy(queue.flow)
+        return queue.is_long or (self._usage.is_heavy(queue.flow) and not queue.flow.is_for_archiver)
 
     def _idle_for(self, queue: QueueKey) -> Worker | None:
         """Returns an idle worker of the right priority. Scans leave the connected ones to other tasks."""
@@ -369,7 +377,7 @@ class WorkerPool:
         was_foreground = worker.foreground_flow is not None
         if worker.is_sleeping():
             worker.slept_s += POLL_INTERVAL_S
-        if not pending.is_long and self._is_long(worker):
+        if not pending.is_long and not pending.flow.is_for_archiver and self._is_long(worker):
             self._usage.charge(pending.flow, 2 * HEAVY_S, self._loop.time())
             pending.is_long = True
             self._unreserve(worker)

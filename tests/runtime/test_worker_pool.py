@@ -18,6 +18,7 @@ import pytest
 
 from nodes import fairness
 from nodes.core.work import ReadRows
+from nodes.sql.schema import Fragment
 from nodes.workers import pool, priority
 from nodes.workers.pool import WorkerPool
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS, SESSION_NICENESS, ProcessHandle
@@ -25,6 +26,7 @@ from nodes.workers.tasks import BackendConnected, Maintenance, MergeRows, TaskRe
 from tests.support.waiting import TIMEOUT_S, eventually_async
 from txstore.errors import StoreError
 from txstore.protocol.frames import encode_frame
+from txstore.protocol.versions import VersionScan
 
 TASK = WorkerTask("", MergeRows([], {}))
 SCAN = WorkerTask("", ReadRows([], 0))
@@ -372,5 +374,24 @@ def test_an_abandoned_session_is_not_killed_for_wanting_the_cpu(monkeypatch: pyt
             assert session.poll() is None
             session.send_signal(signal.SIGSTOP)
             await eventually_async(lambda: session.poll() == -signal.SIGKILL)
+
+    asyncio.run(scenario())
+
+
+def test_the_log_of_backups_neither_waits_for_a_full_backup_nor_loses_its_priority(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(fairness, "HEAVY_S", -1.0)  # every flow is heavy
+
+    async def scenario() -> None:
+        with closing(PoolHarness()) as harness:
+            for after in (0, 0, 1):
+                fragment = Fragment(0, "", [], [], [], False, versions=VersionScan("s1", after, 2))
+                harness.workers.submit(
+                    WorkerTask("", ReadRows([fragment], 2)), msgspec.Raw, 0, TIMEOUT_S, lambda *_: None
+                )
+                await gets_task(await harness.new_worker())
+            await eventually_async(lambda: harness.is_lowered(0) and harness.is_lowered(1))
+            assert not harness.is_lowered(2)
 
     asyncio.run(scenario())

@@ -24,6 +24,11 @@ class VersionScan(msgspec.Struct, array_like=True, frozen=True):
     tables: list[int] = []
     cursor: bytes = b""
 
+    @property
+    def is_urgent(self) -> bool:
+        """Returns whether the log of an archive may be waiting for it. The rows of a full backup can take hours."""
+        return self.after > 0 or self.shard == CATALOG_SHARD
+
 
 class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
     """Rows that are older than the column are shorter than its `position`, and have the `missing_value`."""

@@ -21,7 +21,8 @@ from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.versions import CATALOG_SHARD, VersionScan, VersionsPage
 
-PAGE_ROWS, PAGE_BYTES = 20_000, 2 << 20
+PAGE_ROWS, PAGE_BYTES = 20_000, 2 << 20  # measured: 0.7 s for these rows
+FIRST_PAGE_ROWS = 1_000  # the archiver gives a first page little time
 
 _SNAPSHOT = f"SELECT *, ?1, false FROM ({VERSIONS_AT}) WHERE ?2 = 0"
 _CHANGED = """
@@ -65,6 +66,7 @@ def _definitions(connection: SqliteConnection, after: int, until: int, cursor: _
 
 def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _Cursor) -> VersionsPage:
     page, size = VersionsPage(until), 0
+    limit = PAGE_ROWS if scan.cursor else min(PAGE_ROWS, FIRST_PAGE_ROWS)
     for id in sorted(scan.tables):
         if id < cursor.table or (table := _materialized(connection, id)) is None:
             continue
@@ -74,7 +76,7 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
         for ts, key, row in scanner.versions(until if scan.after else read_timestamp(connection, id, until)):
             page.rows.append(converter.version(ts if scan.after else until, key, row))
             size += size_of(key) + size_of(row or ())
-            if len(page.rows) == PAGE_ROWS or size >= PAGE_BYTES:
+            if len(page.rows) == limit or size >= PAGE_BYTES:
                 page.next = msgspec.msgpack.encode(_Cursor(id, ts if scan.after else 1, key))
                 return page
     return page

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from txstore.client import Cluster
 from txstore.client.loading import Progress
-from txstore.errors import SnapshotTooOld, Unavailable
+from txstore.errors import SnapshotTooOld, TooLarge, Unavailable
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import CATALOG_SHARD, DefinitionVersion, RowVersion, VersionScan, VersionsPage
 from txstore.server.backups import schema
@@ -62,9 +62,9 @@ def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
 
 
 def _page(cluster: Cluster, scan: VersionScan, timeout: float = TIMEOUT_S) -> VersionsPage:
-    """The first attempts are short, so that a node that is cut off from the others does not hold up the log."""
-    for seconds in [each for each in FIRST_TIMEOUTS_S if each < timeout]:
-        with suppress(Unavailable):
+    """The first attempts at a first page are short, so that a node that is cut off does not hold up the log."""
+    for seconds in [each for each in FIRST_TIMEOUTS_S if each < timeout and scan.is_urgent and not scan.cursor]:
+        with suppress(Unavailable, TooLarge):  # a worker reports its timeout as TooLarge
             return cluster.versions(scan, seconds)
     return cluster.versions(scan, timeout)
 
