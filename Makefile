@@ -96,7 +96,9 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 	@touch $@
 
 # The nodes run interpreted, so that the verdict does not depend on an earlier `make compiled`.
-test: packages check
+# Collecting the tests caches their bytecode on the core that mypy leaves idle. Otherwise each worker would compile them.
+test: packages venv
+	$(PYTEST) --collect-only $(ARGS) >/dev/null 2>&1 & $(MAKE) --no-print-directory check; checked=$$?; wait; exit $$checked
 	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long" $(ARGS)
 
 # In the first part, the workers take files as they come. pytest exits with 5 if ARGS select no test of one part.

@@ -12,6 +12,12 @@ from tests.support.cluster import LocalCluster
 from tests.support.sql_server import SqlServer
 
 
+@pytest.fixture(scope="session")
+def shard_count() -> int:
+    """Each node still leads a shard, and scans and schema changes have half as many to visit."""
+    return 3
+
+
 @pytest.fixture(scope="module")
 def server(local_cluster: LocalCluster) -> Iterator[SqlServer]:
     with SqlServer(local_cluster) as started:

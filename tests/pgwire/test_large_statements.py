@@ -140,6 +140,7 @@ def test_skip_locked_looks_at_any_number_of_rows_and_locks_only_those_that_it_re
         assert take(second, "WHERE id BETWEEN 390 AND 391") == [391]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("strength", ["SHARE", "UPDATE"])
 def test_a_large_skip_locked_with_a_small_cascade_waits_for_nobody(server, connection, strength):
     connection.execute("CREATE TABLE job (id int PRIMARY KEY, parent int UNIQUE REFERENCES job ON DELETE CASCADE)")
@@ -268,6 +269,7 @@ def test_any_node_continues_a_spooled_result_but_only_for_its_user(server):
         assert [n for (n,) in [*page, *second.page(sql, cursor=page.next)]] == list(range(1, 201))
 
 
+@pytest.mark.long
 def test_a_later_page_whose_row_joins_too_many_others_is_spooled(server, both):
     for each in both:
         each.execute("CREATE TABLE visit (id int PRIMARY KEY, customer int)")
@@ -296,6 +298,7 @@ def test_a_load_shows_its_progress_and_can_be_cancelled(server):
             client.submit(Request([Statement("DELETE FROM loaded")], load_ts=-1))
 
 
+@pytest.mark.long
 def test_unread_results_of_one_user_leave_room_for_others(server):
     sql = "SELECT generate_series(1, 1000), repeat('x', 10000)"
     with server.cluster.client(3) as client:
@@ -347,6 +350,7 @@ def test_a_cached_table_follows_writes_and_serves_no_older_snapshot(client):
     assert list(client.query(SUMMARY, as_of=before.session_token)) == list(before)
 
 
+@pytest.mark.long
 def test_cached_reads_see_whole_transactions_and_all_that_ended_before_them(client):
     def move_and_read(id):
         for step in range(1, 11):
@@ -395,6 +399,7 @@ def test_djangos_search_that_ignores_case_uses_the_cache(client):
     assert "cached tables" in explain(client, sql)
 
 
+@pytest.mark.long
 def test_a_cached_table_without_a_key_loses_only_as_many_equal_rows_as_were_deleted(client):
     client.execute("ALTER TABLE account DROP CONSTRAINT account_pkey")
     client.execute("UPDATE account SET id = 0, data = $1, bytes = '\\x5c22' WHERE id < 9", [['"\\', "(,)"]])

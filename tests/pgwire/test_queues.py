@@ -76,7 +76,7 @@ def claimed(connect: Callable[[], Connection], sql: str, workers: int = 4) -> li
     return found
 
 
-@pytest.mark.parametrize("sql", sampled(CLAIMS, 4))
+@pytest.mark.parametrize("sql", sampled(CLAIMS, 8))
 def test_each_worker_gets_the_next_free_jobs(
     server: SqlServer, database: str, connection: Connection, sql: str
 ) -> None:
@@ -112,6 +112,7 @@ def test_a_statement_that_would_wait_for_the_skipped_rows_is_refused(connection:
         )
 
 
+@pytest.mark.long
 def test_competing_workers_get_each_job_once(server: SqlServer, connection: Connection) -> None:
     connection.execute("CREATE TABLE contested (LIKE tasks INCLUDING ALL)")
     connection.execute("INSERT INTO contested SELECT * FROM tasks WHERE id <= 20")

@@ -14,7 +14,7 @@ from psycopg import errors
 
 from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
-from tests.support.tiers import long
+from tests.support.tiers import long, sampled
 from tests.support.waiting import eventually
 from txstore.server.pgwire.commands import split
 from txstore.server.pgwire.wire.messages import framed
@@ -238,6 +238,7 @@ def test_what_would_have_no_effect_is_refused(connection: Connection, tables: No
     connection.execute("EXPLAIN (ANALYZE false) DELETE FROM t; EXPLAIN ANALYZE TABLE t")
 
 
+@pytest.mark.long
 def test_a_unique_index_compares_as_its_type_does(connection: Connection) -> None:
     connection.execute("CREATE DOMAIN code AS char(3); CREATE TABLE padded (a text, b varchar, c code)")
     expected = {
@@ -254,6 +255,7 @@ def test_client_min_messages_hides_notices(connection: Connection) -> None:
     assert notices == ["WARNING"]
 
 
+@pytest.mark.long
 def test_comments_on_constraints_and_fields_are_kept(connection: Connection) -> None:
     connection.execute("""CREATE DOMAIN d AS int CONSTRAINT k CHECK (true); CREATE TYPE pair AS (a int);
         CREATE TABLE c (id int CONSTRAINT p PRIMARY KEY CONSTRAINT f REFERENCES c CONSTRAINT k CHECK (id > 0))""")
@@ -288,7 +290,7 @@ AUTOCOMMITS = {
 }
 
 
-@pytest.mark.parametrize("name", AUTOCOMMITS)
+@pytest.mark.parametrize("name", sampled(AUTOCOMMITS, 2))
 def test_the_client_does_not_notice_a_conflict_outside_a_transaction(server, holder, connection, name: str) -> None:
     """The statement writes its row and waits for the holder, which is older and then takes that row from it."""
     with closing(server.connect()) as loser, closing(RawConnection(loser)) as raw:

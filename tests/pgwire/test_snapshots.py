@@ -65,6 +65,7 @@ def test_a_read_only_transaction_does_not_see_a_schema_change(
     assert reader.pgconn.describe_prepared(b"q").fname(0) == b"m"
 
 
+@pytest.mark.long
 def test_an_object_id_lasts_as_long_as_its_snapshot_or_is_refused(connection: Connection, reader: Connection) -> None:
     ((id,),) = reader.execute("SELECT 'snap.t'::regclass::oid")
     second_column = f"SELECT attname FROM pg_attribute WHERE attrelid = {id} AND attnum = 2"

@@ -36,6 +36,7 @@ def store(server, local_cluster):
         yield Database(make_conninfo(**server.options()), client)
 
 
+@pytest.mark.long
 def test_each_statement_of_a_regression_file_gets_its_verdict(store, database, tmp_path):
     (tmp_path / "sql").mkdir()
     (tmp_path / "sql" / "test_setup.sql").touch()

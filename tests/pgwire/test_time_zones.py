@@ -10,7 +10,7 @@ import psycopg
 import pytest
 
 from tests.support.sql_server import SqlServer
-from tests.support.tiers import sampled
+from tests.support.tiers import long, sampled
 
 ZONES = ["'Europe/Berlin'", "'america/st_johns'", "'Australia/Lord_Howe'", "-3.5", "2", "'GMT+02:00'", "'UTC'"]
 # Berlin's clocks skip the second of these times, and repeat the fourth.
@@ -55,7 +55,7 @@ STYLED = [
 ]
 
 
-@pytest.mark.parametrize("zone", sampled(ZONES, 3))
+@pytest.mark.parametrize("zone", [each if each == "'Europe/Berlin'" else long(each) for each in ZONES])
 def test_times_are_read_computed_and_shown_in_the_sessions_zone(connection, database: str, zone: str) -> None:
     def rows(connection: psycopg.Connection[Any], sql: str) -> list[list[bytes | None]]:
         results = [connection.pgconn.exec_params(sql.encode(), [], result_format=format) for format in (0, 1)]

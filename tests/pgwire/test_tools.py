@@ -59,6 +59,7 @@ def test_psql_describes_a_table(server: SqlServer) -> None:
     assert "txstore_tables" not in output
 
 
+@pytest.mark.long
 def test_psql_lists_sizes_and_shows_a_default_as_it_was_written(server: SqlServer) -> None:
     script = "CREATE TABLE dated (day date DEFAULT current_date);\n\\d dated\n\\dt+\n\\l+\n\\du\n"
     output = run("psql", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=script)

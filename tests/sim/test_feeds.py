@@ -182,6 +182,7 @@ def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
         [FeedRun(seed, "network").check() for seed in range(40)]
 
 
+@pytest.mark.long
 def test_the_followers_of_a_node_apply_one_large_entry_in_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     applied, apply = Counter[object](), driver.Group._apply
 

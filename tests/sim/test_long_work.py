@@ -163,6 +163,7 @@ def test_an_old_transaction_reaches_new_shards_and_its_outcome_is_kept_for_a_per
     assert store.watermarks("s2").txn_horizon > ids.time_of(ids.from_text(id))
 
 
+@pytest.mark.long
 def test_a_fence_outlasts_a_long_schema_change_that_has_not_heard_of_it(store: Store, gate: Future[None]) -> None:
     change = store.send(INDEX)
     until(store.simulation, lambda: gate.waiter)
@@ -173,6 +174,7 @@ def test_a_fence_outlasts_a_long_schema_change_that_has_not_heard_of_it(store: S
     assert isinstance(wait_for_response(store.simulation, change), TransactionAborted)
 
 
+@pytest.mark.long
 def test_a_slow_index_keeps_its_staged_entries_and_needs_one_attempt(store: Store, gate: Future[None]) -> None:
     change = store.send(INDEX, node=store.client.driver.leader_of("s0") % 3 + 1)
     store.run(5)

@@ -157,6 +157,7 @@ def test_a_search_for_one_committed_row_waits_without_a_snapshot(
     assert stage.rows(SUM) == [[3]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [0, *map(long, range(1, 40))])
 def test_random_searches_beside_new_children_keep_their_promises(seed: int) -> None:
     ReadCommittedWorkload(seed, rounds=10 if seed else 3, pauses=seed % 2 == 1).run()

@@ -12,12 +12,13 @@ from tests.sim.env.cluster import NODES
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import statement
+from tests.support.tiers import sampled
 from txstore.errors import DID_NOT_HAPPEN, TransactionAborted
 from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, TxnRequest
 from txstore.protocol.requests import ABORTED, OpenTxnInfo, Reply, TxnStatus
 
 
-@pytest.mark.parametrize("node", NODES)
+@pytest.mark.parametrize("node", sampled(NODES, 3))
 def test_a_rollback_during_the_confirmation_wins_and_all_answers_agree(node: int) -> None:
     simulation = Simulation(11, "calm")
     try:

@@ -73,6 +73,7 @@ def store() -> Iterator[SchemaTestbed]:
 # -- what early builds of 0.3.0 have stored; the patches bring their faults back
 
 
+@pytest.mark.long
 def test_a_truncated_box_is_reported_with_a_remedy_that_works(
     store: SchemaTestbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,6 +104,7 @@ def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(
     store.execute("DELETE FROM p WHERE id = 2")
 
 
+@pytest.mark.long
 def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
     store: SchemaTestbed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -125,8 +127,8 @@ def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
     "change",
     [
         "ALTER TABLE t ADD UNIQUE (a) DEFERRABLE",
-        "CREATE UNIQUE INDEX ON t ((a::char(5)))",
-        "ALTER TABLE t ALTER a TYPE JSONB USING to_jsonb(a), ADD UNIQUE (a)",
+        long("CREATE UNIQUE INDEX ON t ((a::char(5)))"),
+        long("ALTER TABLE t ALTER a TYPE JSONB USING to_jsonb(a), ADD UNIQUE (a)"),
     ],
 )
 def test_a_unique_index_that_the_engine_does_not_enforce_finds_duplicates_in_other_pages(
@@ -142,7 +144,7 @@ def test_a_unique_index_that_the_engine_does_not_enforce_finds_duplicates_in_oth
     "changes",
     [
         ["ALTER TABLE c ADD PRIMARY KEY (id)"],
-        ["ALTER TABLE c DROP id", "TRUNCATE c", "INSERT INTO c VALUES (1, 2)"],
+        long(["ALTER TABLE c DROP id", "TRUNCATE c", "INSERT INTO c VALUES (1, 2)"]),
         ["ALTER TABLE c DROP CONSTRAINT k", "ALTER TABLE p ADD UNIQUE (id)", "ALTER TABLE p DROP CONSTRAINT p_pkey",
          "ALTER TABLE c ADD FOREIGN KEY (p) REFERENCES p (id) ON DELETE CASCADE", "ALTER TABLE p ADD PRIMARY KEY (id)"],
     ],
@@ -154,6 +156,7 @@ def test_a_foreign_key_follows_its_columns_into_a_new_table(store: SchemaTestbed
     assert store.query("DELETE FROM p WHERE id = 1", "SELECT * FROM c") == []
 
 
+@pytest.mark.long
 def test_an_index_or_a_foreign_key_over_a_new_column_with_the_old_name_is_new(store: SchemaTestbed) -> None:
     store.execute(
         "CREATE TABLE c (id INT PRIMARY KEY, u INT UNIQUE, p INT REFERENCES p)", "INSERT INTO c VALUES (1, 1, 1)"
@@ -163,6 +166,7 @@ def test_an_index_or_a_foreign_key_over_a_new_column_with_the_old_name_is_new(st
     assert store.query("SELECT id FROM c WHERE u = 7") == [[1]]
 
 
+@pytest.mark.long
 def test_an_index_that_becomes_deferrable_gets_new_entries(store: SchemaTestbed) -> None:
     store.execute("CREATE UNIQUE INDEX i ON t (a)", "ALTER TABLE t ADD UNIQUE USING INDEX i DEFERRABLE")
     store.execute("DELETE FROM t WHERE id = 1", "INSERT INTO t VALUES (21, 1)")
@@ -172,7 +176,7 @@ def test_an_index_that_becomes_deferrable_gets_new_entries(store: SchemaTestbed)
     "index",
     [
         'CREATE UNIQUE INDEX "a USING b" ON t (a, note) NULLS NOT DISTINCT',
-        "CREATE INDEX ON t USING gin ((ARRAY[note::label::text]))",
+        long("CREATE INDEX ON t USING gin ((ARRAY[note::label::text]))"),
         long("ALTER TABLE t ADD UNIQUE (a) INCLUDE (note)"),
         long("ALTER TABLE t DROP CONSTRAINT t_pkey, ADD PRIMARY KEY (id) INCLUDE (note)"),
     ],
@@ -238,9 +242,9 @@ def test_a_historical_read_finds_a_dropped_table_whose_name_an_older_table_has_t
     ("change", "query", "rows"),
     [
         ("ADD UNIQUE (a)", "SELECT count(*) FROM p LEFT JOIN t ON a = p.id", [[3]]),
-        ("ADD CHECK (id > 0)", "SELECT count(*) FROM t JOIN p ON a = p.id", [[3]]),
+        long("ADD CHECK (id > 0)", "SELECT count(*) FROM t JOIN p ON a = p.id", [[3]]),
         ("ALTER b SET NOT NULL", "SELECT t.id FROM t JOIN p ON a = p.id WHERE b IS NULL", [[0]]),
-        ("ALTER b SET NOT NULL", "SELECT t.id FROM t, p WHERE p.id = 1 ORDER BY b DESC LIMIT 1", [[0]]),
+        long("ALTER b SET NOT NULL", "SELECT t.id FROM t, p WHERE p.id = 1 ORDER BY b DESC LIMIT 1", [[0]]),
     ],
 )
 def test_a_historical_read_sees_rows_that_a_later_constraint_forbids(
@@ -292,7 +296,7 @@ def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: S
 # -- changes that meet
 
 
-@pytest.mark.parametrize("delay_ms", [0, 60])
+@pytest.mark.parametrize("delay_ms", [long(0), 60])
 @pytest.mark.parametrize("other", ["ALTER TABLE t ADD c INT", "ALTER TABLE t ALTER b TYPE TEXT"])
 def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
     store: SchemaTestbed, other: str, delay_ms: int
@@ -317,6 +321,7 @@ def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(
     assert store.staged() == []
 
 
+@pytest.mark.long
 def test_an_index_does_not_get_the_entries_of_another_one_whose_name_it_takes(store: SchemaTestbed) -> None:
     change = store.submit("CREATE UNIQUE INDEX ON t ((a + 1))", "CREATE UNIQUE INDEX ON t ((b + 1))")
     store.until_backfilling()

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
+
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import SequenceRequest
 from nodes.core.txn.participant.sequences import IDLE_TICKS, RESERVED_VALUES
@@ -72,6 +74,7 @@ def test_an_idle_sequence_has_no_gap_after_a_change_of_leaders() -> None:
         assert Client(cluster, 1).rows(NEXTVAL) == [[4]]
 
 
+@pytest.mark.long
 def test_concurrent_draws_leave_no_gap_while_reservations_end_and_requests_arrive_twice() -> None:
     """Each `setval` ends the reservation and changes nothing, because it only moves the sequence ahead to 1."""
     with lockstep(*IN_USE) as cluster:

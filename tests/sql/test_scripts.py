@@ -13,6 +13,7 @@ import pytest
 from tests.sql.differential import REFUSED, DatabasePair, difference
 from tests.support.tiers import long
 
+LONG_SCRIPTS = ("schema_changes", "migrations", "inline", "names", "edge_cases", "rare_types", "embedded_postgres")
 SCRIPTS = sorted(Path(__file__).with_name("scripts").glob("*.sql"))
 
 
@@ -31,7 +32,7 @@ def mismatch(databases: DatabasePair, line: str) -> str:
 
 @pytest.mark.parametrize(
     "path",
-    [long(each) if each.stem in ("schema_changes", "migrations") else each for each in SCRIPTS],
+    [long(each) if each.stem in LONG_SCRIPTS else each for each in SCRIPTS],
     ids=lambda path: path.stem,
 )
 def test_a_script_gets_the_answers_of_postgresql(databases, path):

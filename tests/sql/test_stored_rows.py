@@ -44,9 +44,9 @@ def test_a_key_is_refused_if_it_is_too_long_for_postgresql(databases):
 @pytest.mark.parametrize(
     "index",
     [
-        "CREATE INDEX ON t (id) INCLUDE (note)",
+        long("CREATE INDEX ON t (id) INCLUDE (note)"),
         "CREATE INDEX ON t USING gin (string_to_array(note, ','))",
-        "CREATE INDEX ON t USING hash ((note::int::text))",
+        long("CREATE INDEX ON t USING hash ((note::int::text))"),
         long("CREATE INDEX ON t USING brin (note)"),
         long("CREATE INDEX ON t USING brin (id) WHERE note::int > 0"),
         long("CREATE INDEX ON t USING gist (int4range(length(note), 9))"),
@@ -66,6 +66,7 @@ def test_every_kind_of_index_validates_old_and_new_rows(databases, index):
     assert databases.ours.is_pushed_down("UPDATE t SET hits = 2 WHERE id = 1")
 
 
+@pytest.mark.long
 def test_a_hash_index_has_the_type_of_its_expression(databases):
     databases.run("CREATE TABLE t (id int PRIMARY KEY, mail text)")
     for key in ("lower(mail)", "id * 0.5", "id > 0", "ARRAY[id]", "mail::char(9)"):
@@ -80,6 +81,7 @@ def test_a_domain_validates_a_column_that_an_insert_omits(databases):
     assert common_sqlstate(databases, "INSERT INTO t (id) VALUES (1)") == "23502"
 
 
+@pytest.mark.long
 def test_a_row_must_fit_on_a_page_of_postgresql(databases):
     databases.run(f"CREATE TABLE t (id int PRIMARY KEY, {', '.join(f'c{n} uuid' for n in range(520))})")
     assert common_sqlstate(databases, f"INSERT INTO t VALUES (1{', $1' * 520})", "0" * 32) == "54000"
@@ -105,6 +107,7 @@ def test_no_row_has_a_value_that_postgresql_cannot_read_back(store):
         assert store.query(sql).error == "0A000", sql
 
 
+@pytest.mark.long
 def test_a_constant_in_a_stored_definition_is_not_validated_again(databases):
     databases.run("CREATE DOMAIN future AS date NOT NULL CHECK ((VALUE > now()) IS TRUE)")
     databases.run("CREATE TABLE t (dates future[] DEFAULT '{2999-01-01}')")
@@ -117,6 +120,7 @@ def test_a_constant_in_a_stored_definition_is_not_validated_again(databases):
     databases.run("DROP TABLE t, u")
 
 
+@pytest.mark.long
 def test_older_rows_have_the_default_of_a_new_column_of_any_type(databases):
     databases.run("CREATE TABLE t (id int)")
     databases.run("INSERT INTO t VALUES (1)")
@@ -208,6 +212,7 @@ def test_a_backup_keeps_trailing_spaces_unless_a_length_restores_them(store):
     assert file.getvalue() == b'{"a":"x ","b":"x","c":"x ","d":"x"}\n'
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["(owner) WHERE state = {}", "(owner, coalesce(state, {}))"])
 def test_on_conflict_finds_its_index_by_the_values_of_parameters(databases, target):
     databases.run("CREATE TABLE t (owner int, state text, hits int)")

@@ -13,6 +13,7 @@ from nodes.sql.literals import SplitText
 from nodes.sql.values.types import NATIVE
 from tests.sql.differential import DatabasePair, gathered
 from tests.sql.expressions import Generator
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS
 from txstore.errors import StoreError
 from txstore.protocol.requests import Reply, Request, Statement, TimeSettings
@@ -171,7 +172,11 @@ def compare(pair: DatabasePair, text: str, values: Sequence[str]) -> None:
         assert ours(pair, sql) == theirs(pair, sql), sql
 
 
-@pytest.mark.parametrize(("text", "sharing", "others"), CASES, ids=range(len(CASES)))
+@pytest.mark.parametrize(
+    ("text", "sharing", "others"),
+    [long(*each) if at % 3 else each for at, each in enumerate(CASES)],
+    ids=range(len(CASES)),
+)
 def test_other_literals_need_no_analysis_and_get_postgresqls_answer(
     pair: DatabasePair, text: str, sharing: str, others: str
 ) -> None:

@@ -12,16 +12,25 @@ from tests.support.cluster import LocalCluster, running_cluster
 _SHARED = pytest.StashKey[tuple[LocalCluster, ExitStack]]()
 
 
+@pytest.fixture(scope="session")
+def shard_count() -> int:
+    """The conftest.py of a folder may choose another number."""
+    return 6
+
+
 @pytest.fixture(scope="module")
-def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Yields three nodes with six shards and no tables. No node may exit unexpectedly.
+def local_cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, shard_count: int
+) -> Iterator[LocalCluster]:
+    """Yields three nodes with `shard_count` shards and no tables. No node may exit unexpectedly.
 
     The next file of the folder gets the same nodes, unless a test has disturbed them or has failed.
     """
     folder, failures = request.node.parent, request.session.testsfailed
     if _SHARED not in folder.stash:
         stack = ExitStack()
-        folder.stash[_SHARED] = stack.enter_context(running_cluster(tmp_path_factory.mktemp("cluster"))), stack
+        started = running_cluster(tmp_path_factory.mktemp("cluster"), shards=shard_count)
+        folder.stash[_SHARED] = stack.enter_context(started), stack
         folder.addfinalizer(stack.close)
     cluster, stack = folder.stash[_SHARED]
     cluster.stabilize()

@@ -22,7 +22,15 @@ from tests.support.timeouts import use_long_timeouts
 FIXED_SEED = 0
 # Two workers get these folders, and the third gets all others. The three take about equally long in `make test`.
 FOLDERS_OF_WORKERS = (
-    ("tests/pgwire/", "tests/api/", "tests/client/", "tests/storage/", "tests/e2e/databases/", "tests/e2e/deployment/"),
+    (
+        "tests/pgwire/",
+        "tests/api/",
+        "tests/client/",
+        "tests/storage/",
+        "tests/e2e/databases/",
+        "tests/e2e/deployment/",
+        "tests/e2e/hosts/",
+    ),
     ("tests/sql/", "tests/runtime/", "tests/e2e/data/", "tests/e2e/monitoring/", "tests/e2e/rest/"),
 )
 FOLDERS_WITH_CLUSTERS = ("tests/e2e/", "tests/pgwire/", "tests/sql/")

@@ -87,6 +87,7 @@ def test_the_methods_of_the_example_agree_while_transfers_run(testbed: Analytics
     assert testbed.run("-c", code) == (expected, "")
 
 
+@pytest.mark.long
 def test_the_command_unloads_one_shard(testbed: AnalyticsTestbed, client: Cluster, tmp_path: Path) -> None:
     testbed.web.manage("unload", "numbers", str(tmp_path / "s2.parquet"), "--shard", "s2", timeout=TIMEOUT_S)
     ids = pq.read_table(tmp_path / "s2.parquet")["id"].to_pylist()

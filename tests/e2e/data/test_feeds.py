@@ -248,6 +248,7 @@ class Stream:
         return found
 
 
+@pytest.mark.long
 def test_streams_that_begin_at_any_time_get_each_change_once(server: SqlServer, cluster: Cluster) -> None:
     (table, start), streams = create(cluster), list[Stream]()
     for id in range(40):

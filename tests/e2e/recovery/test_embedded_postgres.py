@@ -212,6 +212,7 @@ def test_its_files_go_when_the_node_is_killed(tmp_path: Path) -> None:
         eventually(lambda: not directory.exists(), f"{directory} is left behind")
 
 
+@pytest.mark.long
 def test_a_node_that_stops_has_ended_it_and_deleted_its_files(tmp_path: Path) -> None:
     """A session is paused, as it may be on a busy machine. PostgreSQL then needs five seconds to end."""
     with running_cluster(tmp_path, nodes=1, shards=1, replicas=1, restart_s=None) as cluster:

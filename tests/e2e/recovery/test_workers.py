@@ -117,6 +117,7 @@ def test_killing_a_worker_fails_only_its_statement(local_cluster: LocalCluster, 
     assert table.query("SELECT count(*), max(value) FROM long_ones")[0] == [ROWS, 0]
 
 
+@pytest.mark.long
 def test_no_worker_outlives_its_node(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1, shards=1, replicas=1, restart_s=None) as cluster:
         with cluster.client() as client:
