@@ -23,6 +23,7 @@ from txstore.server.config.authority import Authority
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.server.hosts import reports, rpc, tokens
 from txstore.server.launcher import up
+from txstore.server.pgwire import admin_client
 
 MAIL = {"TXSTORE_MAIL_TO": "operators@example.com"}
 
@@ -126,6 +127,14 @@ def test_a_wrong_setting_reaches_no_host(first: Up) -> None:
     command = [sys.executable, ROOT / "manage.py", "cluster", "configure", "TXSTORE_MAIL_TO=nobody"]
     environment = {**os.environ, "TXSTORE_HOME": str(first.data_dir.path)}
     assert "not a mail address" in subprocess.run(command, env=environment, capture_output=True, text=True).stderr
+
+
+def test_the_admin_lists_the_connections_of_a_host_over_tls(first: Up, settings, monkeypatch) -> None:
+    settings.DATA_DIR, settings.SECRET_KEY = first.data_dir, first.data_dir.django_secret_key()
+    monkeypatch.setattr(admin_client, "TIMEOUT_S", int(TIMEOUT_S))
+    (server,) = admin_client.sql_servers()
+    with connect(first.data_dir, first.data_dir.admin_password()):
+        assert ("admin", True) in [(each.user, each.is_encrypted) for each in admin_client.send(server, "list")]
 
 
 def test_a_host_joins_with_one_command_and_takes_over_from_the_first(first: Up, start, empty, monkeypatch) -> None:
