@@ -39,6 +39,7 @@ from txstore.errors import StoreError
 from txstore.protocol import ids
 
 ANNOUNCE_TICKS = 100
+INTRODUCE_TICKS = 20
 HAND_OVER_TICKS = 40
 STEP_TICKS = 10
 LEFT = "this node has left the group"
@@ -137,6 +138,8 @@ class Placement:
     def tick(self) -> None:
         self._connect_to_joining()
         now = self.driver.now
+        if now % INTRODUCE_TICKS == 0:
+            self._introduce()
         for group in list(self.driver.groups.values()):
             if not group.served_epoch or group.stopped:
                 continue
@@ -145,6 +148,17 @@ class Placement:
                 self._announce(group)
             if (now + group.code) % STEP_TICKS == 0:
                 self._step(group)
+
+    def _introduce(self) -> None:
+        """While `s0` has no leader, a node that has joined repeats the chosen members. One that was away then would
+        otherwise ignore it for good, although the two may be a majority."""
+        group = self.driver.groups.get(ids.group_code(SYSTEM_SHARD))
+        if group is None or group.leader or self.driver.node in self._initial_nodes:
+            return
+        message = MembersAnnouncement(self.membership_slot, self.members(SYSTEM_SHARD), self.membership_slot)
+        for node in self.nodes():
+            if node != self.driver.node:
+                self.driver.send(node, SYSTEM_SHARD, message)
 
     def _is_stable(self, group: Replica) -> bool:
         return group.log.is_config_stable and group.log.configuration == group.configuration

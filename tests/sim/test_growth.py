@@ -42,3 +42,24 @@ def test_one_node_grows_into_three_under_crashes_and_can_then_be_lost(monkeypatc
         simulation.check_progress()
     simulation.wait_for_quiescence()
     simulation.check_history()
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", sampled(range(6), 6))
+def test_a_node_that_missed_a_replacement_makes_a_majority_with_the_new_one(seed: int, offset: int) -> None:
+    simulation = Simulation(seed + offset, "members")
+    cluster = simulation.cluster
+    simulation.set_up()
+    cluster.crash(3)
+    simulation.schedule.at(0, "replace n1", lambda: simulation.replacement.replace(1, 4))
+    until(simulation, lambda: bool(simulation.replacement.leaving) and not simulation.replacement.pending_reason())
+    for node in (2, 4):
+        cluster.crash(node)
+    simulation._run(SECOND)  # so that no announcement of a leader is under way
+    for node in (3, 4):
+        cluster.nodes[node].start()
+
+    def served() -> set[str]:
+        return {each.group for driver in cluster.drivers() for each in driver.groups.values() if each.served_epoch}
+
+    until(simulation, lambda: served() == set(cluster.initial_groups()))

@@ -38,6 +38,11 @@ class NodeReplacement:
         self._commands += map(self._start, newcomers)
         self._send_command()
 
+    def replace(self, leaving: int, newcomer: int) -> None:
+        self.leaving.append(leaving)
+        self._commands += [self._start(newcomer), MembershipCommand(REPLACE, leaving, newcomer)]
+        self._send_command()
+
     def _start(self, newcomer: int) -> MembershipCommand:
         self.simulation.cluster.add(newcomer)
         return MembershipCommand(ADD, newcomer, descriptor=NodeDescriptor(newcomer, b"i%d" % newcomer, "", newcomer))
