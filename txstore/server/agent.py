@@ -67,12 +67,13 @@ class Membership:
                 operator.add_node(host.node)
         if not any(each["node"] == host.node and each["ready"] for each in status["nodes"]):
             return False
-        if host.replaces and host.replaces not in (*status["gone"], *dict(status["leaving"])):
+        if former := registry.predecessors(status, host):
             with store.operator_client() as operator:
                 if len(status["nodes"]) - len(status["leaving"]) > self._data_dir.topology().replicas:
-                    operator.replace_node(host.replaces, host.node)
+                    operator.replace_node(former[0], host.node)
                 else:  # the groups had vacancies, which this node fills anyway
-                    operator.remove_node(host.replaces, True)
+                    operator.remove_node(former[0], True)
+            return False
         registry.register(cluster, host, self._data_dir.shared_settings())
         logger.info("n%d is a member of the cluster", host.node)
         return True

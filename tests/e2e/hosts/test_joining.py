@@ -20,8 +20,8 @@ from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config import shared_settings
 from txstore.server.config.authority import Authority
-from txstore.server.config.data_dir import DataDir, DataDirError
-from txstore.server.hosts import reports, rpc, tokens
+from txstore.server.config.data_dir import DataDir, DataDirError, Host
+from txstore.server.hosts import registry, reports, rpc, tokens
 from txstore.server.launcher import up
 from txstore.server.pgwire import admin_client
 
@@ -102,6 +102,15 @@ def test_a_setup_can_be_repeated_and_an_interrupted_one_is_never_started(empty: 
         up.options_from({}, empty)
     set_up(empty, "init", "--address=db2")
     assert empty.authority().text != own.read_text()
+
+
+@pytest.mark.parametrize(("address", "named"), [("b", 0), ("d", 2)])
+def test_a_repeated_join_replaces_both_the_dead_node_and_its_own_failed_attempt(address: str, named: int) -> None:
+    nodes = [{"node": n, "address": f"{at}:7101", "up": n in (1, 3)} for n, at in enumerate(f"abc{address}", 1)]
+    status, host = {"nodes": nodes, "gone": [], "leaving": []}, Host(5, address, replaces=named)
+    host = replace(host, replaces=registry._replaced_node(status, host))
+    assert registry.predecessors(status, host) == [2, 4]
+    assert registry.predecessors(status | {"gone": [2], "leaving": [[4, 5]]}, host) == []
 
 
 def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir) -> None:

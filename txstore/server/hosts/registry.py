@@ -71,6 +71,13 @@ def admit(cluster: Cluster, host: Host) -> Host:
     return replace(host, node=cluster.run(reserve, timeout=TIMEOUT_S), replaces=replaces)
 
 
+def predecessors(status: dict[str, Any], host: Host) -> list[int]:
+    """Returns the members that this host must still replace. After a failed join, several may have its address."""
+    earlier = [each for each in status["nodes"] if each["node"] < host.node]
+    found = {each["node"] for each in earlier if each["address"] == host.at(host.node_port) and not each["up"]}
+    return sorted({*found, host.replaces} - {0, *status["gone"], *dict(status["leaving"])})
+
+
 def _replaced_node(status: dict[str, Any], host: Host) -> int:
     """A host that comes with the address of a member replaces that member, which has evidently lost its data."""
     members = {each["node"]: each for each in status["nodes"]}
@@ -79,7 +86,7 @@ def _replaced_node(status: dict[str, Any], host: Host) -> int:
         raise DataDirError(f"n{host.replaces} cannot be replaced, because the members are {names}.")
     for node, member in sorted(members.items(), reverse=True):
         if member["address"] == host.at(host.node_port):
-            if member["up"] or host.replaces not in (0, node):
+            if member["up"] or (host.replaces and members[host.replaces]["up"]):
                 raise DataDirError(f"n{node} has the address {member['address']}: name another one with --address.")
-            return node
+            return host.replaces or node
     return host.replaces
