@@ -156,3 +156,9 @@ def test_a_missing_file_and_conflicting_values_are_refused(tmp_path):
     (tmp_path / "value").write_text("x")
     with pytest.raises(ImproperlyConfigured, match="DATABASE_URL_FILE are both set"):
         with_secret_files({"DATABASE_URL": "x", "DATABASE_URL_FILE": str(tmp_path / "value")})
+
+
+@pytest.mark.parametrize("location", ["backups", "~/backups", "s3:/bucket"])
+def test_the_archive_cannot_depend_on_the_current_folder(location):
+    with pytest.raises(ImproperlyConfigured, match="absolute path"):
+        environment.backups({"TXSTORE_BACKUPS": location})

@@ -1,13 +1,18 @@
 """The health check and the admin's page judge the head of the archive."""
 
 import json
+import os
 import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
 from monitoring import collect
 from monitoring.checks.base import StatusPoll
 from monitoring.checks.rules import BackupAge
+from tests.support.waiting import TIMEOUT_S
+from txstore.server.backups import status
 from txstore.server.backups.archive import HEAD, SECOND, Archive, Head, Range, Span, Timeline, time_text
 from txstore.server.config.data_dir import DataDir
 from txstore.server.config.environment import BackupConfig
@@ -64,3 +69,13 @@ def test_the_page_shows_the_range_or_why_it_cannot(timeline, admin_client, setti
     assert "The archive cannot be read" in admin_client.get("/admin/backups/").text
     settings.BACKUPS = BackupConfig()
     assert "TXSTORE_BACKUPS" in admin_client.get("/admin/backups/").text
+
+
+def test_an_archive_that_hangs_fails_the_check_and_holds_only_one_thread(timeline, monkeypatch):
+    monkeypatch.setattr(status, "WAIT_S", 0)
+    (head := Path(str(timeline), HEAD)).parent.mkdir()
+    os.mkfifo(head)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(state)
+        with head.open("wb"):  # this waits for the first reader, which then hangs
+            assert threads.submit(state).result(TIMEOUT_S) == "fail"

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import io
+import os
 import random
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -23,7 +25,7 @@ from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotSuppor
 from txstore.protocol.versions import VersionScan
 from txstore.server import store
 from txstore.server.backups import archiver, dump, schema, targets, transactions
-from txstore.server.backups.archive import HEAD, Archive, BackupError, Head
+from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Timeline
 from txstore.server.backups.archiver import LogWriter
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.restore import IncompleteRestore
@@ -296,6 +298,31 @@ def test_any_damage_is_refused_before_anything_changes(
     assert restore_from(source, archive).rows == 3
 
 
+def test_an_older_cluster_does_not_stand_in_for_one_without_a_full_backup(source: Cluster, archive: Archive) -> None:
+    run(source, "CREATE TABLE notes (id int)")
+    dump.back_up(source, archive, JOBS)
+    rebuilt = LogWriter(lambda: source, Timeline(archive, f"{dump.cluster_id(source)}0badcafe"), "test")
+    run(source, "INSERT INTO notes VALUES (1)")
+    rebuilt.extend()
+    drop_everything(source)
+    with pytest.raises(BackupError, match=r"several clusters.* no full backup"):
+        restore_from(source, archive)
+
+
+def test_an_archiver_whose_archive_hangs_resigns(
+    source: Cluster, archive: Archive, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "STALL_S", 0.1)
+    timeline = Timeline(archive, dump.cluster_id(source))
+    timeline.write(ID, "hangs")
+    os.mkfifo(head := Path(str(timeline), HEAD))
+    with ThreadPoolExecutor() as threads:
+        threads.submit(archiver.Archiver(lambda: source, archive, 7, "test")._campaign)
+        with head.open("wb"):  # this waits until the elected archiver reads
+            timeline.delete([ID])
+            eventually(lambda: source.leader("txstore.archiver.hangs") is None)
+
+
 def test_a_restored_table_that_differs_is_reported(source: Cluster, tmp_path: Path) -> None:
     def tamper(step: str, rows: int) -> None:
         if step == "checking foreign keys":
@@ -328,7 +355,9 @@ def test_retention_keeps_what_its_period_needs_and_a_failed_backup_leaves_nothin
     run(source, "INSERT INTO notes VALUES (2)")
     log.extend()
     assert timeline.inventory().has(first)
-    archiver.maintain(source, timeline, 0, JOBS)
+    monkeypatch.setattr(archiver, "FULL_BACKUP_EVERY", 1)
+    with pytest.raises(BackupError, match="it has failed"):  # as on a full disk, which needs the deletion most
+        archiver.maintain(source, timeline, 0, ParallelJobs(1, fail))
     assert [each.name for each in files if each.is_file()] == [HEAD]
     assert restore_from(source, archive, Target(table="notes"), "copy").rows == 2
 

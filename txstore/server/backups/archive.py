@@ -97,6 +97,7 @@ class Archive:
         self.location = location
         self.key = key
         self.storage = open_storage(location)
+        self.writes = 0  # of this process
 
     def timelines(self) -> list["Timeline"]:
         return [Timeline(self, name) for name in sorted(self.storage.names("")) if _CLUSTER.fullmatch(name)]
@@ -115,6 +116,7 @@ class Timeline:
     def write(self, file: str, content: object) -> None:
         name = f"{self.cluster}/{file}"
         self.archive.storage.write(name, envelope.seal(name, msgspec.msgpack.encode(content), self.archive.key))
+        self.archive.writes += 1
 
     def find(self, file: str, kind: type[T]) -> T | None:
         """Returns None if the file is missing."""

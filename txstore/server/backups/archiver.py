@@ -35,7 +35,7 @@ from txstore.server.backups.archive import (
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
 from txstore.server.backups.transactions import IdFinder
 
-INTERVAL_S, CAMPAIGN_S, TTL_S = 2.0, 1.0, 4.0
+INTERVAL_S, CAMPAIGN_S, TTL_S, STALL_S = 2.0, 1.0, 4.0, 25.0
 MAINTENANCE_S, MAINTENANCE_RETRY_S = 3_600.0, 30.0
 FULL_BACKUP_EVERY = DAY
 MAX_SPAN = 10 * SECOND  # limits the commits in one segment while the log catches up
@@ -112,14 +112,14 @@ class LogWriter:
 
 
 def maintain(cluster: Cluster, timeline: Timeline, kept_days: float, jobs: ParallelJobs) -> None:
-    """Makes a full backup if the newest is old, or if the log has a gap after it. Then it deletes what the last
-    `kept_days` do not need."""
+    """Deletes what the last `kept_days` do not need, which makes room. Then it makes a full backup if the newest is
+    old, or if the log has a gap after it."""
     found = timeline.inventory()
+    if expired := [ts for ts in found.full_backups if ts <= found.end - int(kept_days * DAY)]:
+        timeline.delete_before(expired[-1])
     if not found.has(found.end) or found.end - found.full_backups[-1] >= FULL_BACKUP_EVERY:
         ts, rows = dump.back_up(cluster, timeline.archive, jobs)
         logger.info("made the full backup of %s, with %d rows", time_text(ts), rows)
-    if expired := [ts for ts in found.full_backups if ts <= found.end - int(kept_days * DAY)]:
-        timeline.delete_before(expired[-1])
 
 
 class Archiver:
@@ -155,9 +155,20 @@ class Archiver:
             time.sleep(CAMPAIGN_S)
         leadership = self._cluster().campaign(name, TTL_S, holder=self._host)
         if leadership.acquire(blocking=False):
+            threading.Thread(target=self._resign_if_stalled, args=(leadership,), daemon=True).start()
             try:
                 self._lead(timeline, id, leadership)
             finally:
+                with suppress(StoreError):
+                    leadership.release()
+
+    def _resign_if_stalled(self, leadership: Lock) -> None:
+        """A network folder can hang without an error, while the lease is still being renewed."""
+        while leadership.is_held:
+            writes = self._archive.writes
+            time.sleep(STALL_S)
+            if leadership.is_held and self._archive.writes == writes:
+                logger.error("this archiver has written nothing for %g s, so it lets another one try", STALL_S)
                 with suppress(StoreError):
                     leadership.release()
 
@@ -165,7 +176,7 @@ class Archiver:
         """Ends when the lock is lost, or when the archive has been emptied or exchanged."""
         writer, maintained_from = LogWriter(self._cluster, timeline, self._host), 0
         logger.info("this archiver writes to %s", timeline)
-        while not leadership.is_lost and timeline.find(ID, str) == id:
+        while leadership.is_held and timeline.find(ID, str) == id:
             next_at = time.monotonic() + INTERVAL_S
             writer.extend()
             self._last_error = ""

@@ -1,5 +1,6 @@
 """Tells the health check and the admin what the archive has. It reads only the head, and needs no majority."""
 
+import threading
 from functools import cache
 
 from django.conf import settings
@@ -10,15 +11,23 @@ from monitoring.checks.rules import BackupStatus
 from txstore.protocol import ids
 from txstore.server.backups.archive import HEAD, Archive, BackupError, Head, Timeline
 
+WAIT_S = 2.0
+
 _open_archive = cache(Archive)
+_reading = threading.Lock()  # an archive that hangs must not take all threads of the worker, which sends the alerts
 
 
 def own_head() -> Head | None:
     """Returns the head of this cluster, or the newest one if no node has answered. Raises BackupError or OSError."""
     archive, status = _open_archive(settings.BACKUPS.location, settings.BACKUPS.key), collect.status().last
-    timelines = [Timeline(archive, status["cluster_id"])] if status and status["cluster_id"] else archive.timelines()
-    heads = filter(None, (each.find(HEAD, Head) for each in timelines))
-    return max(heads, key=lambda each: each.idle.until, default=None)
+    id = status["cluster_id"] if status else ""
+    if not _reading.acquire(timeout=WAIT_S):
+        raise TimeoutError(f"{archive.location} has not answered an earlier request yet")
+    try:
+        heads = [each.find(HEAD, Head) for each in ([Timeline(archive, id)] if id else archive.timelines())]
+    finally:
+        _reading.release()
+    return max(filter(None, heads), key=lambda each: each.idle.until, default=None)
 
 
 def read_status() -> tuple[BackupStatus, Head | None]:

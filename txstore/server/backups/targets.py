@@ -129,7 +129,11 @@ def _check_end(inventory: Inventory) -> None:
 
 
 def _is_unused(inventory: Inventory) -> bool:
-    """Returns whether the cluster has never had an object of a user."""
+    """Returns whether the cluster has never had an object of a user. The counts show that without a full backup too."""
     files = [*(Span(0, ts).file for ts in inventory.full_backups[::-1]), *(each.file for each in inventory.log)]
-    names = (each.object.name for part in inventory.timeline.read_all(files, Segment) for each in part.definitions)
+    names = (name for part in inventory.timeline.read_all(files, Segment) for name in _names_in(part))
     return all(name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX)) for name in names)
+
+
+def _names_in(segment: Segment) -> set[str]:
+    return {each.object.name for each in segment.definitions}.union(*segment.counts.values())

@@ -111,6 +111,9 @@ def backups(environment: Mapping[str, str]) -> BackupConfig:
         raise ImproperlyConfigured(message)
     if not days.isdecimal() or not int(days):
         raise ImproperlyConfigured(f"TXSTORE_BACKUP_DAYS is a whole number of at least 1, not {days!r}.")
+    if location and "://" not in location and not Path(location).is_absolute():
+        # The archiver would write into the data directory, where no restore looks, and which `reset` deletes.
+        raise ImproperlyConfigured(f"TXSTORE_BACKUPS is an absolute path or s3://BUCKET/PREFIX, not {location!r}.")
     return BackupConfig(location and archive_location(location), key, int(days))
 
 
