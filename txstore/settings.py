@@ -31,6 +31,7 @@ HOST_NODE = _host.node if (_host := DATA_DIR.host()) else 0
 SECRET_KEY = DATA_DIR.django_secret_key()
 DEBUG = False
 PROXIES = environment.proxies(os.environ)
+SQL_PROXIES = environment.sql_proxies(os.environ)
 PUBLIC_URL = environment.public_url(ENVIRONMENT, HOST)
 globals().update(environment.origins(ENVIRONMENT, HOST))
 # Nothing grants access by the scheme, so a caller who forges this header only gets Secure cookies.

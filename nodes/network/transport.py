@@ -21,6 +21,7 @@ import contextlib
 import logging
 import random
 import time
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -94,8 +95,7 @@ class Transport(ConnectionOwner):
         self._credential, self._check_revocation, self._capabilities = credential, check_revocation, capabilities
         self._cluster_id, self._incarnation = cluster_id, incarnation
         self._decode, self._decode_client = decode, decode_client or decode
-        self._on_peer_message = on_peer_message
-        self._on_peer_up, self._on_peer_lost = on_peer_up, on_peer_lost
+        self._on_peer_message, self._on_peer_up, self._on_peer_lost = on_peer_message, on_peer_up, on_peer_lost
         self._on_client_message, self._on_client_lost = on_client_message, on_client_lost
         self._rng = rng or random.Random()
         self._connections: dict[Connection, None] = {}  # all connections, oldest first
@@ -107,6 +107,7 @@ class Transport(ConnectionOwner):
         self._peers_to_flush: list[Connection] = []
         self._is_flush_due = self._is_started = self._is_stopped = False
         self._listener, self.clients = Listener(partial(Connection, self), self.limits.unauthenticated, log), 0
+        self._clients_of: Counter[int] = Counter()  # by the user of an application, or 0
         self._retry_now: dict[int, asyncio.Event] = {}
         self._diallers: dict[int, asyncio.Task[None]] = {}
 
@@ -226,6 +227,10 @@ class Transport(ConnectionOwner):
         if self.clients >= self.limits.clients:
             message = f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit"
             raise TemporaryRefusal(message)
+        user, free = connection.certificate.user, self.limits.clients - self.clients
+        if user and self._clients_of[user] >= free:  # it may take half of what the others leave
+            message = f"{node_name(self._node)} has {self._clients_of[user]} connections of this application"
+            raise TemporaryRefusal(f"{message}, and keeps the rest for others")
         if descriptors_left(connection.descriptor) <= RESERVED_FOR_FILES + RESERVED_FOR_NODES:
             message = f"{node_name(self._node)} keeps its last file descriptors for its files and for other nodes"
             raise TemporaryRefusal(message)
@@ -235,6 +240,7 @@ class Transport(ConnectionOwner):
         peer = connection.peer
         if peer is None:
             self.clients += 1
+            self._clients_of[connection.certificate.user] += 1
             connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
         elif connection.dialled_node:
             self.other_versions.pop(peer.node, None)
@@ -250,6 +256,7 @@ class Transport(ConnectionOwner):
         self._listener.remove_unauthenticated(connection)
         if was_established and connection.peer is None:
             self.clients -= 1
+            self._clients_of[connection.certificate.user] -= 1
         if self._is_stopped or not was_established:
             return
         if connection.peer is None:

@@ -31,10 +31,11 @@ from txstore.protocol.credentials import Certificate
 from txstore.protocol.messages import ExecuteRequest, TxnRequest
 from txstore.protocol.requests import Statement
 
+MAX_FENCES = 1_000
+
 # The gateway keeps those that need no right to the user's own transactions.
 _MESSAGES: dict[type, str] = {
     messages.StatusRequest: "",
-    messages.BeginRequest: "",
     messages.TxnLookupRequest: "",
     messages.CancelRequest: "",
     messages.AnnotateRequest: "",
@@ -79,7 +80,11 @@ def restrict(message: Any, application: Certificate) -> None:
         _check_other_user(message, application)
     if isinstance(message, ExecuteRequest):
         message.request.statements = [_restricted(each, application) for each in message.request.statements]
-        message.request.conditions = [_restricted(each, application) for each in message.request.conditions]
+        message.request.conditions = _fences(message.request.conditions, application)
+    elif isinstance(message, messages.BeginRequest):
+        message.only_waits = False  # its limit would not count such a transaction
+    elif isinstance(message, TxnRequest) and message.op == messages.COMMIT:
+        message.statements = _fences(message.statements, application)
     elif isinstance(message, TxnRequest):
         message.statements = [_restricted(each, application) for each in message.statements]
     elif isinstance(message, messages.TablesRequest) and message.name == "txstore_decisions":
@@ -105,6 +110,18 @@ def _check_other_user(message: Any, application: Certificate) -> None:
             f"the credential {application.name} may not decide in a transaction of this user of the SQL server; "
             "nothing happened. Issue it with --sql-user and that user's name"
         )
+
+
+def _fences(conditions: list[Statement], application: Certificate) -> list[Statement]:
+    """The gateway applies none of its limits on statements to conditions."""
+    if len(conditions) > MAX_FENCES or not all(map(_is_fence, conditions)):
+        raise Forbidden(f"an application's conditions may only be up to {MAX_FENCES} fences; nothing happened")
+    return [_restricted(each, application) for each in conditions]
+
+
+def _is_fence(statement: Statement) -> bool:
+    types = [type(each) for each in statement.params] if isinstance(statement.params, list) else []
+    return statement.sql == library_sql.LOCK_FENCE and types == [str, str, str]
 
 
 def _restricted(statement: Statement, application: Certificate) -> Statement:

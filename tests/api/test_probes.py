@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 from urllib.request import build_opener
 
 import pytest
+from knox.crypto import hash_token
+from knox.models import AuthToken
 
+from tests.support.certificates import AUTHORITY, OTHER_AUTHORITY
 from tests.support.webhook import webhook_server
 from txstore import http_client
+from txstore.server.config.data_dir import DataDir, Host
+from txstore.server.hosts import reports
+from txstore.server.pgwire.admin_client import admin_password
 from txstore.server.worker import probes
 
 pytestmark = pytest.mark.django_db
@@ -22,3 +29,17 @@ def test_the_token_does_not_go_to_an_outgoing_proxy(settings: Any, monkeypatch: 
         settings.SERVERS = [server.url]
         probes.probe_servers()
     assert (len(proxy.received), len(server.received)) == (0, 1)
+
+
+def test_a_lost_host_knows_no_password_after_the_authority_is_replaced(settings: Any, tmp_path: Path) -> None:
+    def passwords(authority: str) -> list[str]:
+        data_dir.authority_file.write_text(authority)
+        return [probes._credential(), admin_password(), reports.secret(data_dir)]
+
+    settings.DATA_DIR = data_dir = DataDir(tmp_path)
+    data_dir.host_file.write_text(Host(1, "db1").as_json())
+    data_dir.django_secret_file.write_text(settings.SECRET_KEY)
+    known = passwords(AUTHORITY.text)
+    assert passwords(AUTHORITY.trusting(OTHER_AUTHORITY.certificates).text) == known
+    assert set(passwords(OTHER_AUTHORITY.text)).isdisjoint(known)
+    assert not AuthToken.objects.filter(digest=hash_token(known[0])).exists()

@@ -136,7 +136,11 @@ async def _shake_hands(
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     context = bundle(secret or SECRETS[NODE if number else CLIENT]).dialling
     reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, limit=1 << 26)
-    read_introduction(await _read_frame(reader))
+    try:
+        read_introduction(await _read_frame(reader))
+    except BaseException:
+        writer.close()
+        raise
     if number:
         fields = {"format": WIRE_VERSION, "node": number, "cluster": CLUSTER, "incarnation": b"i%d" % number}
         writer.write(encode_frame(encode_introduction(Introduction(**fields | changes))))

@@ -22,7 +22,11 @@ from tests.runtime.harness import (
     round_trip,
     running,
 )
+from tests.support.certificates import AUTHORITY
 from txstore.client.connection import Unreachable
+from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.handshake import TemporaryRefusal
+from txstore.server.config.authority import Subject
 
 LOW_LIMITS = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, unauthenticated=3, clients=2)
 
@@ -65,6 +69,19 @@ def test_a_client_over_the_limit_is_refused_until_another_disconnects(run_async:
             await n1.until(lambda: len(n1.lost_clients) == 1)
             await must_still_serve(n1)
             writers[1].close()
+
+    run_async(scenario)
+
+
+def test_an_application_leaves_connections_for_others(run_async: RunAsync) -> None:
+    async def scenario() -> None:
+        async with running(1, limits=LOW_LIMITS) as (n1,):
+            secret = AUTHORITY.issue(Subject(APPLICATION, "shop")).encode()
+            writer = await authenticate(n1, secret=secret)
+            with pytest.raises(TemporaryRefusal, match="of this application"):
+                await authenticate(n1, secret=secret)
+            await must_still_serve(n1)
+            writer.close()
 
     run_async(scenario)
 

@@ -12,6 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from monitoring.checks.rules import Certificates
+from nodes.runtime import rights
 from tests.support.cluster import LocalCluster
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.atomic import decisions
@@ -19,7 +20,8 @@ from txstore.client import Cluster
 from txstore.errors import AuthenticationFailed, Forbidden, LockLost, StoreError
 from txstore.protocol import library_sql
 from txstore.protocol.applications import DEFAULT_RIGHTS, RIGHTS, sql_user_right, user_of
-from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.credentials import APPLICATION, Certificate
+from txstore.protocol.messages import BeginRequest
 from txstore.protocol.requests import Request, Statement
 from txstore.server import store
 from txstore.server.config.authority import Subject
@@ -79,6 +81,10 @@ REFUSED: dict[str, Callable[[Cluster], object]] = {
     "internal condition": lambda app: app.submit(
         Request([Statement("SELECT 1")], conditions=[Statement("DELETE FROM txstore_decisions", is_internal=True)])
     ),
+    "a condition that is no fence": lambda app: app.submit(
+        Request([Statement("SELECT 1")], conditions=[Statement("TABLE items")])
+    ),
+    "too many fences": lambda app: app.execute("SELECT 1", fence=("0" * 32 + "YQ",) * (rights.MAX_FENCES + 1)),
     "restore": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", is_restore=True)])),
     "system table": lambda app: app.query("SELECT * FROM txstore_system_credentials"),
     "all decisions": lambda app: app.execute("DELETE FROM txstore_decisions"),
@@ -99,6 +105,11 @@ def test_the_default_rights_do_not_cover(shop: Cluster, attempt: str) -> None:
     with pytest.raises(StoreError) as refused:
         REFUSED[attempt](shop)
     assert refused.value.info.sqlstate == "42501"
+
+
+def test_every_transaction_counts_against_the_limit() -> None:
+    rights.restrict(message := BeginRequest(1, only_waits=True), Certificate(APPLICATION, user=user_of("shop")))
+    assert not message.only_waits
 
 
 def test_other_rights_allow_more_or_less(local_cluster: LocalCluster, shop: Cluster) -> None:

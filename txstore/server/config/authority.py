@@ -74,6 +74,10 @@ class Authority:
     def text(self) -> str:
         return _key_text(self._key) + to_text(self.certificates)
 
+    @property
+    def key_text(self) -> str:
+        return _key_text(self._key)
+
     def chain(self) -> list[x509.Certificate]:
         """Returns the authority's certificate and those above it."""
         chain = [self.certificate]

@@ -283,6 +283,11 @@ class DataDir:
             return self.django_secret_file.read_text().strip()
         return secrets.token_urlsafe(48)
 
+    def hosts_key(self) -> str | None:
+        """Returns the key from which the passwords of the hosts' own programs follow, or None if Django's secret key
+        serves for that. It is the authority's, so replacing that shuts out a lost host everywhere."""
+        return self.authority().key_text if self.host() and self.authority_file.exists() else None
+
     def require_own_or_empty(self) -> None:
         """Raises DataDirError if the directory is neither empty nor a data directory."""
         if not self.path.exists() or self.exists() or self.host_file.exists():

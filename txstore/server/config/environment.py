@@ -8,6 +8,7 @@ out of a container's environment, where others could read them.
 """
 
 import dataclasses
+import ipaddress
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -84,6 +85,14 @@ def proxies(environment: Mapping[str, str]) -> int:
         message = f"TXSTORE_PROXIES must be the number of proxies in front of the web server, not {text!r}."
         raise ImproperlyConfigured(message)
     return int(text)
+
+
+def sql_proxies(environment: Mapping[str, str]) -> list[ipaddress.IPv4Network | ipaddress.IPv6Network]:
+    """Returns the load balancers that may tell the SQL server the addresses of their clients."""
+    try:
+        return list(map(ipaddress.ip_network, environment.get("TXSTORE_SQL_PROXIES", "").replace(",", " ").split()))
+    except ValueError as error:
+        raise ImproperlyConfigured(f"TXSTORE_SQL_PROXIES must list IP addresses or networks: {error}.") from error
 
 
 def sql_port(environment: Mapping[str, str]) -> int:

@@ -7,6 +7,7 @@ from txstore.server.config.data_dir import DataDir
 SHARED = (
     "TXSTORE_PUBLIC_URL",
     "TXSTORE_PROXIES",
+    "TXSTORE_SQL_PROXIES",
     "TXSTORE_NOTIFY_URL",
     "TXSTORE_MAIL_TO",
     "TXSTORE_MAIL_URL",

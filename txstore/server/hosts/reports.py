@@ -38,7 +38,8 @@ class HostReport:
 
 def secret(data_dir: DataDir) -> str:
     """Returns what a web server sends to be given a report."""
-    return salted_hmac(__name__, "", data_dir.django_secret_key(), algorithm="sha256").hexdigest()
+    key = data_dir.hosts_key() or data_dir.django_secret_key()
+    return salted_hmac(__name__, "", key, algorithm="sha256").hexdigest()
 
 
 def local(data_dir: DataDir, program: str = "") -> HostReport:

@@ -1,7 +1,7 @@
 """Lets the admin list this server's connections, and cancel or end one. It needs neither the store nor its users.
 
 As with PgBouncer's console, the web server logs in under a reserved name, and sends commands instead of SQL. The
-password follows from Django's secret key. admin_client.py is the other side.
+password follows from `DataDir.hosts_key`. admin_client.py is the other side.
 
 *Invariant*: this log-in gets no session, so it cannot reach the store.
 """

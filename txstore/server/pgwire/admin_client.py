@@ -40,7 +40,9 @@ class Connection(msgspec.Struct, frozen=True):
 
 
 def admin_password() -> str:
-    return str(salted_hmac("txstore.connections", ADMIN_USER, algorithm="sha256").hexdigest())
+    return str(
+        salted_hmac("txstore.connections", ADMIN_USER, settings.DATA_DIR.hosts_key(), algorithm="sha256").hexdigest()
+    )
 
 
 def sql_servers() -> list[str]:

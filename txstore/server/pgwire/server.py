@@ -119,6 +119,9 @@ class PgwireServer:
 
     async def _handle_startup(self, channel: FrontendChannel) -> None:
         async with asyncio.timeout(LOGIN_TIMEOUT_S):
+            channel.address = await startup.client_address(channel)
+            if channel in self._unauthenticated:
+                self._unauthenticated[channel] = normalize_address(channel.address)
             tls = self._certificate and self._certificate.read()
             parameters = await startup.negotiate(channel, tls, self._requires_tls)
             if isinstance(parameters, startup.CancelRequest):

@@ -1,7 +1,7 @@
 """Logs in to each server of TXSTORE_SERVERS and runs a query, for the health check `server_answers`.
 
 The probes are an ordinary user who may read, so the servers have no special way in. Its password and its token follow
-from Django's secret key, which all hosts share.
+from `DataDir.hosts_key`, which all hosts share.
 
 *Invariant*: a server that hangs can hold each step of a probe only for TIMEOUT_S.
 """
@@ -45,7 +45,9 @@ def probe_servers() -> list[ProbeResult]:
 
 def _credential() -> str:
     """Returns the text that is both the password and the token of USER, and creates these if they are missing."""
-    secret: str = salted_hmac("txstore.worker.probes", USER, algorithm="sha256").hexdigest()
+    secret: str = salted_hmac(
+        "txstore.worker.probes", USER, settings.DATA_DIR.hosts_key(), algorithm="sha256"
+    ).hexdigest()
     if not AuthToken.objects.filter(digest=hash_token(secret)).exists():
         password = make_password(secret)  # this is slow, so it comes before the locks
         with suppress(StoreError):  # the probes then fail, as the queries of users do

@@ -46,6 +46,16 @@ class FrontendChannel(asyncio.Protocol):
 
     # -- reading
 
+    async def line(self, max_bytes: int) -> bytes:
+        """Returns the bytes up to the next line feed, including that."""
+        while not (end := self._received.find(b"\n", 0, max_bytes) + 1):
+            if len(self._received) >= max_bytes:
+                raise FatalError(f"invalid line: at most {max_bytes} bytes are allowed")
+            await self._fill(len(self._received) + 1)
+        line = bytes(self._received[:end])
+        del self._received[:end]
+        return line
+
     async def startup(self, max_bytes: int) -> bytes:
         """Returns the body of a message that has no type."""
         return await self._body(0, max_bytes)

@@ -7,6 +7,8 @@ import struct
 from functools import cache
 from typing import NamedTuple
 
+from django.conf import settings
+
 from txstore.server.accounts import scram
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, normalize_address
 from txstore.server.config.tls import TlsConfig
@@ -20,10 +22,12 @@ from txstore.server.pgwire.wire.messages import MessageReader
 
 DATABASE = "txstore"
 MAX_STARTUP_BYTES = 10_000  # of a message before the log-in
+MAX_PROXY_BYTES = 107
 # There is no limit for a name alone, because anybody could then lock an application out.
 USER_AT_ADDRESS, ADDRESS = AttemptLimit(10, 60), AttemptLimit(100, 60)
 _VERSION, _CANCEL, _TLS, _GSS = 3 << 16, 80877102, 80877103, 80877104
 _OK, _SASL, _CHALLENGE, _FINAL = 0, 10, 11, 12
+_PROXY = re.compile(rb"PROXY (?:TCP[46] ([0-9a-fA-F:.]+) |UNKNOWN).*\r\n")
 _OPTION = re.compile(r"(?:-c\s*+|--)([^=\s]++)=((?:\\.|[^\\\s])*+)\s*+")
 
 
@@ -31,6 +35,18 @@ class CancelRequest(NamedTuple):
     """Asks to cancel the statement of the session with this key."""
 
     key: bytes
+
+
+async def client_address(channel: FrontendChannel) -> str:
+    """Reads the header of the PROXY protocol's version 1, if there is one. Anybody can send it, so it counts only from
+    TXSTORE_SQL_PROXIES. Otherwise one client's wrong passwords would lock out all others behind a load balancer."""
+    if await channel.next_type() != b"P":  # PostgreSQL's first byte is 0
+        return channel.address
+    if not (found := _PROXY.fullmatch(await channel.line(MAX_PROXY_BYTES))):
+        raise FatalError("invalid header of the PROXY protocol")
+    named = (found[1] or b"").decode()
+    is_trusted = channel.address and any(ipaddress.ip_address(channel.address) in each for each in settings.SQL_PROXIES)
+    return named if is_trusted and normalize_address(named) else channel.address
 
 
 async def negotiate(
@@ -90,13 +106,13 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
 
 
 def _account_of(name: str) -> Account | None:
-    return _admin_account() if name == ADMIN_USER else users.look_up(username=name)
+    return _admin_account(admin_password()) if name == ADMIN_USER else users.look_up(username=name)
 
 
 @cache
-def _admin_account() -> Account:
+def _admin_account(password: str) -> Account:
     """The web server lists the connections with this account (activity.py). No client of the store accepts its id."""
-    return Account(-1, ADMIN_USER, may_read=True, may_write=False, verifier=scram.new_verifier(admin_password()))
+    return Account(-1, ADMIN_USER, may_read=True, may_write=False, verifier=scram.new_verifier(password))
 
 
 async def _sasl_round_trip(channel: FrontendChannel, step: int, data: bytes) -> bytes:
