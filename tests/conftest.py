@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
 from django.conf import settings
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
 
@@ -25,3 +26,8 @@ PBKDF2PasswordHasher.iterations = 1_000
 
 # WhiteNoise would else list all static files for each of Django's test clients. Real web servers still do that.
 settings.WHITENOISE_AUTOREFRESH = True
+
+
+@pytest.fixture(scope="session")
+def django_db_modify_db_settings() -> None:
+    """Keeps each worker's database in memory. pytest-django would name a file, because our backend is unknown to it."""
