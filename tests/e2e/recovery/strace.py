@@ -85,13 +85,13 @@ def _writes_journal(call: Syscall) -> bool:
     return call.name in WRITES and JOURNAL_FILE in call.target
 
 
-def sent_at(traces: Iterable[Sequence[Syscall]], marker: bytes, ports: set[int]) -> float | None:
-    """Returns when the first message that contains `marker` was sent to a client on one of these ports."""
+def sent_at(traces: Iterable[Sequence[Syscall]], size: int, ports: set[int]) -> float | None:
+    """Returns when the first message of at least `size` bytes was sent to a client on one of these ports."""
     sends = [
         call.begun
         for trace in traces
         for call in trace
-        if call.name in SENDS and marker in call.data and _remote_port(call.target) in ports
+        if call.name in SENDS and len(call.data) >= size and _remote_port(call.target) in ports
     ]
     return min(sends, default=None)
 

@@ -22,6 +22,7 @@ from txstore.protocol.requests import Reply
 MUTANTS = ("journal-without-fdatasync", "journal-without-waiting")
 SYNC_DELAY_US = 30_000
 QUORUM = 2
+NOTE_BYTES = 10_000  # replies are encrypted, so only their sizes identify them: each is larger than all before it
 TABLE = "CREATE TABLE notes (id INT PRIMARY KEY, note TEXT NOT NULL)"
 INSERT = "INSERT INTO notes (id, note) VALUES ($1, $2) RETURNING note"
 
@@ -34,7 +35,7 @@ class TracedWrite:
 
     def unsynced(self, nodes: list[list[strace.Syscall]]) -> list[str]:
         """Lists the records that no quorum had synced when the reply was sent."""
-        sent = strace.sent_at(nodes, self.markers[0], self.ports)
+        sent = strace.sent_at(nodes, NOTE_BYTES * len(self.markers), self.ports)
         assert sent is not None, "the reply must be found in the trace"
         found = []
         for marker in (*self.markers, self.reply.commit_ts.to_bytes(8, "big")):
@@ -74,7 +75,8 @@ def write(client: Cluster, keys: list[int]) -> TracedWrite:
     """Inserts these keys in one transaction."""
     markers = [f"mark-{uuid.uuid4()}" for _ in keys]
     reply = client.execute_many(
-        [(INSERT, [key, marker]) for key, marker in zip(keys, markers, strict=True)], expect_rows=1
+        [(INSERT, [key, marker.ljust(NOTE_BYTES, ".")]) for key, marker in zip(keys, markers, strict=True)],
+        expect_rows=1,
     )
     assert len(reply.shards) == len(keys), "each key is on a shard of its own"
     return TracedWrite(reply, [marker.encode() for marker in markers], strace.own_ports())
