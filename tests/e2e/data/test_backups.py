@@ -230,7 +230,7 @@ def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
         (): "already has the .* old",
         ("--before", wrong.id, "--table", "notes", "--as", "old"): "choose another name",
         ("--table", "notes", "--as", "new"): "there was no table notes at that time",
-        ("--time", "2020-01-01T00:00Z"): "no cluster in the archive has that time",
+        ("--time", "2020-01-01T00:00Z"): "no cluster in the archive has tables at that time",
         ("--before", run(source, "CREATE TABLE late ()").id): "has no commit of",
     }.items():
         with pytest.raises(CommandError, match=f"{message}.* Nothing was restored"):
@@ -282,6 +282,7 @@ def test_any_damage_is_refused_before_anything_changes(
         run(source, f"INSERT INTO notes VALUES ({number})")
         log.extend()
     drop_everything(source)
+    before = source.definitions()
     files = {path: path.read_bytes() for path in sorted(tmp_path.rglob("*")) if path.is_file()}
     assert {path.parent.name for path in files} > {"full", "log", "rows"}
     for at, (path, intact) in enumerate(files.items()):
@@ -294,7 +295,7 @@ def test_any_damage_is_refused_before_anything_changes(
     for wrong in {KEY, KEY.upper(), ""} - {key}:
         with pytest.raises(BackupError, match="TXSTORE_BACKUP_KEY"):
             restore_from(source, Archive(str(tmp_path), wrong))
-    assert source.definitions() == []
+    assert source.definitions() == before
     assert restore_from(source, archive).rows == 3
 
 
@@ -307,6 +308,17 @@ def test_an_older_cluster_does_not_stand_in_for_one_without_a_full_backup(source
     drop_everything(source)
     with pytest.raises(BackupError, match=r"several clusters.* no full backup"):
         restore_from(source, archive)
+
+
+def test_a_new_empty_cluster_does_not_stand_in_for_a_time_after_the_end(source: Cluster, archive: Archive) -> None:
+    run(source, "CREATE TABLE notes (id int)")
+    old = LogWriter(lambda: source, Timeline(archive, "0badcafe" * 4), "test")
+    run(source, "INSERT INTO notes VALUES (1)")
+    old.extend()
+    drop_everything(source)
+    ts, _ = dump.back_up(source, archive, JOBS)
+    with pytest.raises(BackupError, match="has tables at that time"):
+        restore_from(source, archive, Target(ts))
 
 
 def test_an_archiver_whose_archive_hangs_resigns(

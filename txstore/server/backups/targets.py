@@ -85,9 +85,9 @@ class TargetFinder:
 
     def _narrow(self, points: list[tuple[Inventory, int]], prefers_running: bool) -> list[tuple[Inventory, int]]:
         """A new cluster that awaits a restore has already begun to archive itself, so that one does not count."""
-        if self._target.ts or self._target.before:
+        if has_point := bool(self._target.ts or self._target.before):
             points = [(each, ts) for each, ts in points if each.has(ts) or self._is_coming(each, ts)]
-        else:
+        if not (has_point and prefers_running):
             points = [(each, ts) for each, ts in points if not _is_unused(each)]
         return [(each, ts) for each, ts in points if prefers_running and self._is_running(each)] or points
 
@@ -118,7 +118,7 @@ class TargetFinder:
             return f"the archive has backups of several clusters, so name one with --cluster: {ranges}"
         if self._target.before:
             return f"the archive has no commit of {self._target.before}: look for it with --list, or use --time"
-        return f"no cluster in the archive has {'that time' if self._target.ts else 'any tables'}: {ranges}"
+        return f"no cluster in the archive has {'tables at that time' if self._target.ts else 'any tables'}: {ranges}"
 
 
 def _check_end(inventory: Inventory) -> None:
