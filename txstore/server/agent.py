@@ -17,13 +17,14 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
+from ipaddress import ip_address
 from socketserver import ThreadingTCPServer
 from typing import Any
 
 import msgspec
 
 from txstore.client import Cluster
-from txstore.errors import StoreError
+from txstore.errors import StoreError, Unavailable
 from txstore.http_client import shut_down_after
 from txstore.server import store
 from txstore.server.config.data_dir import DataDir, DataDirError, Host, write_if_changed
@@ -32,7 +33,7 @@ from txstore.server.hosts import registry, reports, setup, tokens
 
 SYNC_INTERVAL_S, RETRY_INTERVAL_S = 2.0, 0.5
 READ_TIMEOUT_S = 10.0
-MAX_CONNECTIONS, MAX_REQUEST_BYTES = 64, 16 << 10
+MAX_CONNECTIONS, MAX_PER_ADDRESS, MAX_REQUEST_BYTES = 256, 16, 16 << 10
 
 logger = logging.getLogger("txstore.agent")
 
@@ -92,7 +93,7 @@ class Membership:
 
 
 class AgentServer(ThreadingTCPServer):
-    """Serves each connection in a thread, and closes those above MAX_CONNECTIONS at once."""
+    """Serves each connection in a thread, and closes those above its limits at once."""
 
     allow_reuse_address = daemon_threads = True
     request_queue_size = MAX_CONNECTIONS
@@ -101,13 +102,15 @@ class AgentServer(ThreadingTCPServer):
         self.data_dir = data_dir
         self.membership = membership
         self._certificate = ServerCertificate(data_dir.server_certificate_file, data_dir.server_certificate_file)
-        self._slots = threading.Semaphore(MAX_CONNECTIONS)
+        self._peers: list[str] = []  # the address of each open connection
         host = data_dir.require_host()
-        self.address_family = socket.AF_INET6 if ":" in host.listen else socket.AF_INET
+        self.address_family = host.family
         super().__init__((host.listen, host.agent_port), AgentHandler)
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._slots.acquire(blocking=False)
+        if has_room := len(self._peers) < MAX_CONNECTIONS and self._peers.count(client_address[0]) < MAX_PER_ADDRESS:
+            self._peers.append(client_address[0])
+        return has_room
 
     def finish_request(self, request: Any, client_address: Any) -> None:
         try:
@@ -119,7 +122,7 @@ class AgentServer(ThreadingTCPServer):
             ):
                 super().finish_request(connection, client_address)
         finally:
-            self._slots.release()
+            self._peers.remove(client_address[0])
 
 
 class AgentHandler(BaseHTTPRequestHandler):
@@ -156,11 +159,23 @@ class AgentHandler(BaseHTTPRequestHandler):
     def _admit(self, data_dir: DataDir, host: Host) -> setup.JoinResponse:
         self.server.membership.sync(store.cluster())
         data_dir.authority()  # without its key, the new host could not issue its certificates
+        self._check_reachable(host)
         names = list(dict.fromkeys([*data_dir.require_host().names, *host.names]))
         host = registry.admit(store.cluster(), replace(host, names=names))
         logger.info("admitted %s as n%d; it asked from %s", host.address, host.node, self.client_address[0])
         files = {file.name: file.read_text() for file in setup.shared_files(data_dir) if file.exists()}
         return setup.JoinResponse(host, data_dir.topology(), files)
+
+    def _check_reachable(self, host: Host) -> None:
+        """The groups would wait for a member that they cannot reach. A new name may take a while to resolve."""
+        address, advice = host.at(host.node_port), "check --address and the firewall"
+        try:
+            with socket.create_connection((host.address, host.node_port), setup.CONNECT_TIMEOUT_S) as probe:
+                is_this_host = ip_address(probe.getpeername()[0]).is_loopback
+        except OSError as error:
+            raise Unavailable(f"it cannot reach {address} ({error}); {advice}") from error
+        if is_this_host and not ip_address(self.client_address[0]).is_loopback:
+            raise DataDirError(f"The other hosts would reach themselves at {address}: {advice}.")
 
     def log_message(self, *_: Any) -> None:
         """Logs nothing for ordinary requests."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import socket
 import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 
@@ -18,6 +20,7 @@ from django.core.management import CommandError, call_command
 from tests.support.cluster import ROOT, free_ports
 from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
+from txstore.server import agent
 from txstore.server.config import shared_settings
 from txstore.server.config.authority import Authority
 from txstore.server.config.data_dir import DataDir, DataDirError, Host
@@ -123,6 +126,7 @@ def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir) -> None:
         ("is wrong", replace(valid, secret="0" * 32)),
         ("another authority", replace(valid, fingerprint="0" * 64)),
         ("the members are n1", valid, "--replace=n7"),
+        ("cannot reach 224.0.0.1", valid, "--address=224.0.0.1", "--timeout=0"),
     ]:
         with pytest.raises(CommandError, match=message):
             set_up(empty, "join", *map(str, arguments))
@@ -130,6 +134,14 @@ def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir) -> None:
     tls = rpc.trusting(first.data_dir.ca_file.read_text())
     with pytest.raises(rpc.AgentError, match="does not know"):
         rpc.call(valid.agent, tls, "/report", valid.secret, "web", reports.HostReport, TIMEOUT_S)
+
+
+def test_idle_connections_from_one_address_do_not_block_the_agent(first: Up) -> None:
+    host, ca = first.data_dir.require_host(), first.data_dir.ca_file.read_text()
+    with ExitStack() as stack:
+        for _ in range(agent.MAX_CONNECTIONS):
+            stack.enter_context(socket.create_connection((host.address, host.agent_port), None, ("127.0.0.9", 0)))
+        assert rpc.call(host.at(host.agent_port), rpc.trusting(ca), "/authority", "", None, str, TIMEOUT_S) == ca
 
 
 def test_a_wrong_setting_reaches_no_host(first: Up) -> None:

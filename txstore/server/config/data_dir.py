@@ -17,6 +17,7 @@ import json
 import os
 import re
 import secrets
+import socket
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
@@ -84,6 +85,10 @@ class Host:
     def listen(self) -> str:
         """Its programs listen on all interfaces, because `address` may be that of a router."""
         return "::" if ":" in self.address else "0.0.0.0"
+
+    @property
+    def family(self) -> socket.AddressFamily:
+        return socket.AF_INET6 if ":" in self.address else socket.AF_INET
 
     def at(self, port: int) -> str:
         """Returns `host:port`."""

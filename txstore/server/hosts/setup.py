@@ -70,7 +70,8 @@ def request_join(token: JoinToken, host: Host) -> JoinResponse:
     if tokens.digest(authority) != token.fingerprint:
         message = f"The host at {token.agent} has another authority than the join token names. {tokens.ADVICE}"
         raise rpc.AgentError(message, is_retryable=False)
-    return rpc.call(token.agent, rpc.trusting(authority), "/join", token.secret, host, JoinResponse, JOIN_TIMEOUT_S)
+    with socket.create_server((host.listen, host.node_port), family=host.family):  # the agent tries this port
+        return rpc.call(token.agent, rpc.trusting(authority), "/join", token.secret, host, JoinResponse, JOIN_TIMEOUT_S)
 
 
 def own_address(agent: str) -> str:
