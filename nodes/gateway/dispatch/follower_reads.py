@@ -109,6 +109,7 @@ class ClosedTimestamps:
         closed = self._closed.setdefault(message.shard, deque(maxlen=MAX_CLOSED))
         fetched_ms = max((fetched_ms for fetched_ms, ts in self._fetches if ts <= message.ts), default=-1)
         if fetched_ms >= 0 and (not closed or message.ts > closed[-1].ts):
+            self._observe(message.ts)  # it may answer the request for a recovery point
             closed.append(ClosedTimestamp(message.ts, message.slot, fetched_ms))
 
     def tick(self) -> None:

@@ -212,7 +212,7 @@ def test_a_change_that_the_store_does_not_take_changes_nothing(first):
     first("follower.catch_up(); store._refresh_at = float('inf'); store.cluster().close()")
     assert first.error("Group.objects.create(name='lost')") == "Unavailable"
     assert first("Group.objects.filter(name='lost').count()") == 0
-    first("store._addresses, store._refresh_at = [], 0; follower.change(int)")
+    first("store._options, store._refresh_at = {}, 0; follower.change(int)")
 
 
 @pytest.mark.long
