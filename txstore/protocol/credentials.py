@@ -145,5 +145,7 @@ def load_credential(secret: bytes | str | Path) -> Credential:
             return Reloading(lambda: Bundle(path.read_bytes()), path).read
         except ValueError as error:
             raise ValueError(f"{path}: {error}") from error
+    if isinstance(secret, str) and "-----" not in secret and ("." in secret or os.sep in secret):
+        raise ValueError("the credential looks like a path, but there is no such file")
     bundle = Bundle(secret.encode() if isinstance(secret, str) else secret)
     return lambda: bundle

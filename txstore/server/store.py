@@ -39,7 +39,7 @@ def cluster() -> Cluster:
             if _cluster is None or time.monotonic() >= _refresh_at:
                 _refresh()
     if _cluster is None:
-        raise Unavailable(f"this data directory has no cluster yet: start it with `{UP}`")
+        raise Unavailable(f"{settings.DATA_DIR.path} has no cluster: check TXSTORE_HOME, or create one with `{UP}`")
     return _cluster
 
 

@@ -26,6 +26,7 @@ from txstore.server.config.authority import Authority
 from txstore.server.config.data_dir import DataDir, DataDirError, Host
 from txstore.server.hosts import registry, reports, rpc, tokens
 from txstore.server.launcher import up
+from txstore.server.operations.subcommands import configure
 from txstore.server.pgwire import admin_client
 
 MAIL = {"TXSTORE_MAIL_TO": "operators@example.com"}
@@ -142,6 +143,13 @@ def test_idle_connections_from_one_address_do_not_block_the_agent(first: Up) -> 
         for _ in range(agent.MAX_CONNECTIONS):
             stack.enter_context(socket.create_connection((host.address, host.agent_port), None, ("127.0.0.9", 0)))
         assert rpc.call(host.at(host.agent_port), rpc.trusting(ca), "/authority", "", None, str, TIMEOUT_S) == ca
+
+
+def test_only_a_new_archive_gets_a_new_key() -> None:
+    current = {"TXSTORE_BACKUPS": "/old", "TXSTORE_BACKUP_KEY": "old"}
+    configure._check_backup_key(current, {"TXSTORE_BACKUPS": "/new", "TXSTORE_BACKUP_KEY": "new"})
+    with pytest.raises(CommandError, match="cannot change its key"):
+        configure._check_backup_key(current, current | {"TXSTORE_BACKUP_KEY": "new"})
 
 
 def test_a_wrong_setting_reaches_no_host(first: Up) -> None:

@@ -57,9 +57,11 @@ def instructions(token: JoinToken, lifetime: timedelta = LIFETIME) -> str:
     return f"To add a host, run this on it within {minutes}. Keep the token secret.\n  {MANAGE} join {token}"
 
 
-def revoke_all(data_dir: DataDir) -> None:
-    for file in list(_folder(data_dir).glob("*")):
+def revoke_all(data_dir: DataDir) -> int:
+    """Returns the number of tokens that this host has issued."""
+    for file in (files := list(_folder(data_dir).glob("*"))):
         write_atomically(file, REVOKED)
+    return len(files)
 
 
 def check(data_dir: DataDir, secret: str) -> None:

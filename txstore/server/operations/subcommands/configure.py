@@ -25,6 +25,7 @@ def run(console: Console, assignments: list[str], **_: Any) -> None:
     settings.DATA_DIR.require_host()
     if changes := dict(map(_parse, assignments)):
         _validate(changes)
+        _check_backup_key(registry.read(store.cluster())[1], changes)
         registry.configure(store.cluster(), changes)
         console.print("Each host uses the new settings from its next start: restart one at a time.", soft_wrap=True)
     console.print(f"These are set: {', '.join(sorted(registry.read(store.cluster())[1])) or 'none'}", soft_wrap=True)
@@ -37,6 +38,14 @@ def _parse(assignment: str) -> tuple[str, str]:
     if not has_value and name not in settings.ENVIRONMENT:
         raise CommandError(f"{name} has no value, and is not in the environment. Nothing was changed.")
     return name, value if has_value else settings.ENVIRONMENT[name]
+
+
+def _check_backup_key(current: dict[str, str], changes: dict[str, str]) -> None:
+    """An archive has one key, so the backups would stop."""
+    changed = {name for name, value in changes.items() if value != current.get(name, "")}
+    if "TXSTORE_BACKUP_KEY" in changed and "TXSTORE_BACKUPS" in current.keys() - changed:
+        advice = "name a new one in TXSTORE_BACKUPS too, and keep the old key for the old archive"
+        raise CommandError(f"An archive cannot change its key: {advice}. Nothing was changed.")
 
 
 def _validate(changes: dict[str, str]) -> None:

@@ -22,8 +22,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(console: Console, minutes: float, quiet: bool, revoke: bool, **_: Any) -> None:
     settings.DATA_DIR.require_host()
     if revoke:
-        tokens.revoke_all(settings.DATA_DIR)
-        console.print("The join tokens of this host are revoked.")
+        if not tokens.revoke_all(settings.DATA_DIR):
+            raise CommandError("This host has issued no token: run this on the one that the token names after the @.")
+        console.print("The join tokens of this host are revoked. Those of other hosts are not.")
         return
     if not 0 < minutes <= MAX_MINUTES:
         raise CommandError(f"--minutes must be above 0 and at most {MAX_MINUTES}. No token was issued.")

@@ -12,6 +12,8 @@ from txstore.server import store
 from txstore.server.operations import members
 from txstore.server.operations.members import GONE, ClusterStatus
 
+TOLERANT_VOTERS = 3
+
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--timeout", type=float, default=10.0, help="seconds to wait for an answer (10)")
@@ -20,6 +22,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(console: Console, timeout: float, **_: Any) -> None:
     status = store.cluster().status(wide=True, timeout=timeout)
     console.print(_nodes(status), _groups(status))
+    if any(len(group["members"]) < TOLERANT_VOTERS for group in status["groups"]):
+        console.print(f"[yellow]The cluster tolerates no failure until each group has {TOLERANT_VOTERS} voters.")
 
 
 def _nodes(status: ClusterStatus) -> Table:
