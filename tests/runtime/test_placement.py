@@ -30,7 +30,7 @@ def test_a_node_named_in_the_log_stays_admitted_despite_an_older_chosen_membersh
     announced: list[ClusterMembership] = []
     unchosen = Configuration(30, with_learner(Members((1, 2, 3), membership=ClusterMembership((N4,))), 4))
     log = SimpleNamespace(configuration=unchosen)
-    group = SimpleNamespace(log=log, served_epoch=0, stopped="")
+    group = SimpleNamespace(log=log, leader=1, served_epoch=0, stopped="")
     driver = SimpleNamespace(
         node=2, now=0, router=Router(initial_voters), log=logging.getLogger("test"),
         groups={ids.group_code(SYSTEM_SHARD): group}, network=SimpleNamespace(on_membership=announced.append),
