@@ -16,10 +16,10 @@ PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durati
 
 # The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
 # services), curl, strace (to see what reached the disk), a browser, libfaketime (wrong clocks), a
-# compiler for the nodes, Prometheus, Alertmanager, nginx, HAProxy, systemd (to check the unit), and Java with the JDBC driver.
+# compiler for the nodes, Prometheus, Alertmanager, nginx, HAProxy, and systemd (to check the unit).
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
 TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-headless-shell fonts-dejavu-core \
-	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl haproxy systemd $(JDBC_PACKAGES)
+	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl haproxy systemd
 HOSTS_PACKAGES := iproute2 nftables tcpdump
 
 .PHONY: hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
@@ -105,7 +105,7 @@ test: packages venv
 test-long: packages compiled
 	@sh txstore/bootstrap.sh conda seaweedfs seaweedfs=4.18
 	@sh txstore/bootstrap.sh conda kubernetes kubernetes-server=1.34 kubernetes-client etcd
-	@sh txstore/bootstrap.sh packages debootstrap $(HOSTS_PACKAGES)
+	@sh txstore/bootstrap.sh packages debootstrap $(HOSTS_PACKAGES) $(JDBC_PACKAGES)
 	$(PYTEST) -n 4 --dist loadfile -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
 	$(PYTEST) -n 2 --dist loadgroup -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
 

@@ -383,6 +383,7 @@ def test_a_scan_that_the_shards_could_run_uses_the_cache_when_it_is_repeated(cli
         assert list(client.query(sql)) == [[80_400 + step, 200]]
 
 
+@pytest.mark.long
 def test_a_cached_result_beyond_the_quota_comes_from_the_shards_in_pages(client):
     client.execute("UPDATE account SET bytes = repeat('x', 500)::bytea")
     wait_for_cache(client)

@@ -139,6 +139,7 @@ def test_asyncpg_has_a_pool_and_copies_records(server: SqlServer) -> None:
     assert asyncio.run(work()) == rows
 
 
+@pytest.mark.long
 def test_sqlalchemys_orm_creates_writes_and_reflects(server: SqlServer) -> None:
     class Base(orm.DeclarativeBase):
         pass
@@ -168,6 +169,7 @@ def manage(*arguments: str, **variables: str) -> str:
     return result.stdout + result.stderr
 
 
+@pytest.mark.long
 def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer) -> None:
     options = ["-Duser.timezone=Europe/Berlin", "-cp", "/usr/share/java/postgresql.jar"]
     command = ["java", *options, Path(__file__).with_name("Jdbc.java")]

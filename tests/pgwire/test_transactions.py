@@ -392,6 +392,7 @@ def test_a_transaction_goes_on_after_its_wait_for_an_advisory_lock_has_timed_out
         assert scalar(holder, f"SELECT sum(balance) FROM {table}") == 0
 
 
+@pytest.mark.long
 def test_a_rollback_does_not_wait_for_each_advisory_lock_if_no_node_answers(tmp_path: Path) -> None:
     locks = [f"SELECT pg_advisory_xact_lock({n})" for n in range(30)]
     with serve_sql(tmp_path, nodes=1, shards=1, replicas=1) as server, ThreadPoolExecutor(1) as pool:

@@ -65,10 +65,10 @@ def test_a_client_over_the_limit_is_refused_until_another_disconnects(run_async:
             writers = [await authenticate(n1) for _ in range(2)]
             with pytest.raises(Unreachable, match="n1 has 2 connections of clients"):
                 await round_trip(n1, "echo x")
-            writers[0].close()
+            writers[0].transport.abort()
             await n1.until(lambda: len(n1.lost_clients) == 1)
             await must_still_serve(n1)
-            writers[1].close()
+            writers[1].transport.abort()
 
     run_async(scenario)
 

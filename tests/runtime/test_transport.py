@@ -124,7 +124,7 @@ def test_a_loss_is_reported_again_after_the_last_message_of_the_dead_peer(run_as
         await dialled.transport.stop()
         await n1.until(lambda: n1.lost == [2])
         incoming.write(encode_frame(messages.encode([2])))
-        incoming.close()
+        incoming.transport.abort()
         await eventually_async(lambda: not n1.transport.is_active(2))
         assert (n1.received_from(2), n1.lost) == ([1, 2], [2, 2])
         await n1.transport.stop()
@@ -148,9 +148,9 @@ def test_a_newer_connection_of_a_peer_ends_the_older_one(run_async: RunAsync) ->
         newer.write(encode_frame(messages.encode([4])))
         await n1.until(lambda: len(n1.received) == 3)
         assert n1.received_from(2) == [1, 2, 4]
-        newer.close()
+        newer.transport.abort()
         await n1.until(lambda: n1.lost == [2, 2])
-        older.close()
+        older.transport.abort()
         await n1.transport.stop()
 
     run_async(scenario)

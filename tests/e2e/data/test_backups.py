@@ -155,6 +155,7 @@ def state_of(cluster: Cluster) -> tuple[list[Any], dict[str, list[str]]]:
     return schema_of(cluster), {each.name: rows_of(cluster, each.name) for each in cluster.tables()}
 
 
+@pytest.mark.long
 def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
     source: Cluster, archive: Archive, tmp_path: Path
 ) -> None:

@@ -33,19 +33,20 @@ programs = [supervisor.Program(**paths(fields)) for fields in json.loads(sys.arg
 supervisor.Supervisor(programs, dict(os.environ), lambda line: print(line, flush=True)).run()
 """
 WAITS = "import signal; signal.pause()"
+# Python would not run the handler of a signal that arrives just before `signal.pause`.
 EXITS_CLEANLY = """
-import os, signal
+import os, signal, threading
 signal.signal(signal.SIGTERM, lambda *_: (os.write(1, b"handed over\\n"), os._exit(0)))
 print("up", flush=True)
 while True:
-    signal.pause()
+    threading.Event().wait(0.05)
 """
 IGNORES_SIGTERM = """
-import os, signal
+import os, signal, threading
 signal.signal(signal.SIGTERM, lambda *_: os.write(1, b"goes on"))
 print("up", flush=True)
 while True:
-    signal.pause()
+    threading.Event().wait(0.05)
 """
 FORKS = """
 import os, signal

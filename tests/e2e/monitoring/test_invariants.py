@@ -115,6 +115,7 @@ def test_an_interrupted_search_names_the_transaction_after_all_nodes_were_killed
     assert blamed(bank.check()) == [culprit]
 
 
+@pytest.mark.long
 def test_an_invariant_that_is_declared_too_late_still_finds_the_transaction(bank):
     culprit = bank.add(1, 5)
     Invariant.objects.update(held_ts=0)

@@ -203,6 +203,7 @@ def test_the_node_gets_the_plan_of_a_repeated_text_only_once(local_cluster: Loca
     client.execute("DROP TABLE wide")
 
 
+@pytest.mark.long
 def test_its_files_go_when_the_node_is_killed(tmp_path: Path) -> None:
     with running_cluster(tmp_path, nodes=1, shards=1, replicas=1, restart_s=None) as cluster:
         with cluster.client() as client:

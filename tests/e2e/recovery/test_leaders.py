@@ -91,6 +91,7 @@ def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, c
     local_cluster.wait_ready()
 
 
+@pytest.mark.long
 def test_leaders_are_spread_again_after_a_node_was_killed(local_cluster: LocalCluster, client: Cluster) -> None:
     wanted = preferred(local_cluster)
     chosen = next(group for group, node in wanted.items() if node == 2)

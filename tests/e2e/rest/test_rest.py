@@ -136,6 +136,7 @@ def test_a_select_without_a_table_is_answered(bank: ApiClient) -> None:
     assert bank.rows("SELECT $1 + 1", 41) == [[42]]
 
 
+@pytest.mark.long
 def test_concurrent_transfers_keep_the_sum_for_every_reader(bank: ApiClient) -> None:
     stopping = threading.Event()
     sums: list[list[Any]] = []
