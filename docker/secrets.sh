@@ -61,3 +61,11 @@ make redis.conf "requirepass $(cat "$folder/redis-password")
 save \"\"
 appendonly no
 maxmemory 256mb"
+
+if [ -e "$folder/database-url" ]; then
+    cat >&2 <<END
+WARNING: an earlier version kept the users, tokens and rules in PostgreSQL. Only the FIRST start can import them:
+    docker compose -f docker/compose.yaml -f docker/compose.import.yaml up --detach
+Once /readyz has answered 200, delete $folder/database-url. See docs/how-to/upgrading.md.
+END
+fi

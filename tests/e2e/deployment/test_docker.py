@@ -221,6 +221,14 @@ def test_a_secret_that_the_script_does_not_create_is_reported():
     assert "secrets: secrets/certificate is not made by secrets.sh" in compose_file.problems(compose)
 
 
+def test_the_script_warns_of_users_that_must_be_imported(tmp_path, capfd):
+    containers.make_secrets(tmp_path)
+    assert "compose.import.yaml" not in capfd.readouterr().err
+    (tmp_path / "secrets" / "database-url").touch()
+    containers.make_secrets(tmp_path)
+    assert "compose.import.yaml" in capfd.readouterr().err
+
+
 def test_secrets_are_made_once_and_only_for_their_owner(tmp_path):
     containers.make_secrets(tmp_path)
     generated = {file.name: file.read_text() for file in (tmp_path / "secrets").iterdir()}
