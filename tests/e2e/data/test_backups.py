@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -334,6 +335,18 @@ def test_an_archiver_whose_archive_hangs_resigns(
         with head.open("wb"):  # this waits until the elected archiver reads
             timeline.delete([ID])
             eventually(lambda: source.leader("txstore.archiver.hangs") is None)
+
+
+def test_a_full_archive_loses_only_what_has_expired(
+    source: Cluster, archive: Archive, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archiver, "CAMPAIGN_S", 0)
+    backups = [dump.back_up(source, archive, JOBS)[0] for _ in range(2)]
+    for days, kept in ((7, backups), (0, backups[1:])):
+        monkeypatch.setattr(archive.storage, "write", Mock(side_effect=[OSError("no space left"), SystemExit]))
+        with pytest.raises(SystemExit):
+            archiver.Archiver(lambda: source, archive, days, "test").run()
+        assert archive.timelines()[0].full_backups() == kept
 
 
 def test_a_restored_table_that_differs_is_reported(source: Cluster, tmp_path: Path) -> None:

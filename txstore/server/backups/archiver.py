@@ -115,11 +115,15 @@ def maintain(cluster: Cluster, timeline: Timeline, kept_days: float, jobs: Paral
     """Deletes what the last `kept_days` do not need, which makes room. Then it makes a full backup if the newest is
     old, or if the log has a gap after it."""
     found = timeline.inventory()
-    if expired := [ts for ts in found.full_backups if ts <= found.end - int(kept_days * DAY)]:
-        timeline.delete_before(expired[-1])
+    _delete_expired(timeline, found.full_backups, found.end, kept_days)
     if not found.has(found.end) or found.end - found.full_backups[-1] >= FULL_BACKUP_EVERY:
         ts, rows = dump.back_up(cluster, timeline.archive, jobs)
         logger.info("made the full backup of %s, with %d rows", time_text(ts), rows)
+
+
+def _delete_expired(timeline: Timeline, full_backups: list[int], now: int, kept_days: float) -> None:
+    if expired := [ts for ts in full_backups if ts <= now - int(kept_days * DAY)]:
+        timeline.delete_before(expired[-1])
 
 
 class Archiver:
@@ -133,6 +137,7 @@ class Archiver:
         self._last_error = ""
         self._maintenance = threading.Thread()
         self._maintain_at = 0.0
+        self._make_room_at = 0.0
 
     def run(self) -> None:
         while True:
@@ -142,7 +147,16 @@ class Archiver:
                 if str(error) != self._last_error:
                     logger.error("this archiver cannot work, and keeps trying: %s", error)
                 self._last_error = str(error)
+                if isinstance(error, OSError) and time.monotonic() >= self._make_room_at:
+                    self._make_room()
                 time.sleep(CAMPAIGN_S)
+
+    def _make_room(self) -> None:
+        """In a full archive, the log fails before any maintenance, and its end does not advance."""
+        with suppress(*ERRORS):
+            timeline = Timeline(self._archive, dump.cluster_id(self._cluster()))
+            _delete_expired(timeline, timeline.full_backups(), dump.now(self._cluster()), self._kept_days)
+        self._make_room_at = time.monotonic() + MAINTENANCE_RETRY_S
 
     def _campaign(self) -> None:
         """An archiver that fails resigns, because another host may still reach the archive."""
