@@ -61,6 +61,7 @@ from txstore.errors import (
 from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
 from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
+from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_STATEMENTS = 1_000
 MAX_TEXT = 1_000_000  # characters of different statements
@@ -132,7 +133,7 @@ class Gateway(Services):
         one_shot.task = Task(one_shot.run(), partial(self._respond, one_shot))
         return partial(self._abandon, one_shot)
 
-    def admit(self, request: Request, user: int = 0) -> None:
+    def admit(self, request: Request, user: int | None = None) -> None:
         """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit."""
         if user and self._in_flight[user] > limit_of(user, MAX_IN_FLIGHT_PER_USER):
             message = (
@@ -153,6 +154,8 @@ class Gateway(Services):
         if request.session_token < 0:
             raise BadRequest("session_token must come from a reply")
         if len(self.attempts.running) + len(self.reads.running) + len(self._deadlines.waiting) >= MAX_IN_FLIGHT:
+            if user == 0 and SYSTEM_PREFIX in request.statements[0].sql:
+                return  # whoever causes the load must not hold up their own revocation
             raise Unavailable(f"n{self.host.node} has too many requests under way; nothing happened")
 
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:

@@ -70,6 +70,9 @@ _LOCK_STATEMENTS: dict[str, tuple[int, int]] = {
     library_sql.LOCK_LIST_ONE: (2, 0),
     library_sql.LOCK_LIST_ALL: (2, 0),
 }
+# In a transaction, these could lock the rows of other users and of the store: by a scan, or by lock escalation.
+_SCANS = {library_sql.LOCK_LIST_ALL, library_sql.DECISION_OLD}
+_SCANS_AND_LOCKS = _SCANS | set(_LOCK_STATEMENTS)
 
 
 def restrict(message: Any, application: Certificate) -> None:
@@ -79,6 +82,8 @@ def restrict(message: Any, application: Certificate) -> None:
     else:
         _check_other_user(message, application)
     if isinstance(message, ExecuteRequest):
+        if len(message.request.statements) > 1 or message.request.conditions:
+            _refuse(message.request.statements, _SCANS)
         message.request.statements = [_restricted(each, application) for each in message.request.statements]
         message.request.conditions = _fences(message.request.conditions, application)
     elif isinstance(message, messages.BeginRequest):
@@ -86,6 +91,7 @@ def restrict(message: Any, application: Certificate) -> None:
     elif isinstance(message, TxnRequest) and message.op == messages.COMMIT:
         message.statements = _fences(message.statements, application)
     elif isinstance(message, TxnRequest):
+        _refuse(message.statements, _SCANS_AND_LOCKS)
         message.statements = [_restricted(each, application) for each in message.statements]
     elif isinstance(message, messages.TablesRequest) and message.name == "txstore_decisions":
         _require(application, ATOMIC, READ)
@@ -110,6 +116,11 @@ def _check_other_user(message: Any, application: Certificate) -> None:
             f"the credential {application.name} may not decide in a transaction of this user of the SQL server; "
             "nothing happened. Issue it with --sql-user and that user's name"
         )
+
+
+def _refuse(statements: list[Statement], texts: set[str]) -> None:
+    if any(each.sql in texts for each in statements):
+        raise Forbidden("an application may not run this library statement in a larger transaction; nothing happened")
 
 
 def _fences(conditions: list[Statement], application: Certificate) -> list[Statement]:

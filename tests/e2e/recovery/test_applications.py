@@ -94,6 +94,11 @@ REFUSED: dict[str, Callable[[Cluster], object]] = {
     ),
     "deleting that of another": lambda app: decisions.delete(app, [decisions.new_row(user_of("other"))]),
     "a lock of the store": lambda app: app.lock("txstore.beat", 60).acquire(),
+    "all locks in a transaction": lambda app: app.run(lambda txn: txn.query(library_sql.LOCK_LIST_ALL, ["", 1])),
+    "all locks before a write": lambda app: app.execute_many(
+        [(library_sql.LOCK_LIST_ALL, ["", 1]), ("DELETE FROM items", [])]
+    ),
+    "a lock in a transaction": lambda app: app.run(lambda txn: txn.execute(library_sql.LOCK_CLEAR, ["a", ""])),
     "a job": lambda app: app.execute(library_sql.MAP_DELETE, ["job"]),
     "the work of others": lambda app: app.running(),
     "an operator's command": lambda app: app.transfer_leader("s1", 1),

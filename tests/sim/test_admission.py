@@ -1,0 +1,23 @@
+"""A gateway at its limit still lets the cluster's own programs use the system tables."""
+
+from contextlib import closing
+
+import pytest
+
+from nodes.gateway import gateway
+from nodes.runtime import revocations
+from tests.sim.simulation import Simulation
+from txstore.errors import Unavailable
+from txstore.protocol.requests import Request, Statement
+
+
+def test_a_saturated_gateway_admits_the_poll_for_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(7, "calm")
+    with closing(simulation.cluster):
+        simulation.set_up()
+        monkeypatch.setattr(gateway, "MAX_IN_FLIGHT", 0)
+        admit, poll = simulation.cluster.drivers()[0].gateway.admit, Request([Statement(revocations.QUERY)])
+        admit(poll, 0)
+        for arguments in ((poll, 1), (poll,), (Request([Statement("SELECT 1")]), 0)):
+            with pytest.raises(Unavailable, match="too many requests"):
+                admit(*arguments)
