@@ -208,6 +208,18 @@ def test_one_host_runs_a_job_and_the_other_gets_the_results(hosts):
     assert second("SelfCheck.objects.get().anomalies") == "a cycle"
 
 
+def test_a_host_that_cannot_save_a_revocation_refuses_tokens_and_sql_users(first, second):
+    token = new_user(first, "mallory")
+    first("from txstore.server.api import auth; from txstore.server.pgwire import users")
+    log_ins = "users.look_up(username='mallory')", f"auth._look_up(b'', {token!r}, False)"
+    second("follower.catch_up(); User.objects.filter(username='mallory').update(is_active=False)")
+    first("connection.cursor().execute('PRAGMA query_only = ON'); None")
+    refused = list(map(first.error, log_ins))
+    first("connection.close()")
+    assert refused == ["Unavailable", "Unavailable"]
+    assert (first(log_ins[0]), first.error(log_ins[1])) == (None, "AuthenticationFailed")
+
+
 def test_a_change_that_the_store_does_not_take_changes_nothing(first):
     first("follower.catch_up(); store._refresh_at = float('inf'); store.cluster().close()")
     assert first.error("Group.objects.create(name='lost')") == "Unavailable"

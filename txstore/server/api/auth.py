@@ -33,7 +33,7 @@ from rest_framework.request import Request
 from txstore.errors import Unavailable
 from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, client_address
 from txstore.server.config.http import USER_KEY
-from txstore.server.state import follower
+from txstore.server.state import follower, replica
 
 ADMIN = "admin"
 FILE_KEY = b"file"
@@ -166,6 +166,7 @@ def _count_wrong_token(request: Request, error: AuthenticationFailed) -> None:
 
 def _look_up(key: bytes, token: str, is_from_file: bool) -> CachedToken:
     """Looks up and caches the token's user and permissions. Raises AuthenticationFailed or Unavailable."""
+    replica.require_current_users()
     generation = token_cache.generation
     try:
         user, row = (_admin(), None) if is_from_file else KnoxTokens().authenticate_credentials(token.encode())

@@ -19,7 +19,7 @@ from txstore.errors import TooManyRequests, Unavailable
 from txstore.server.accounts import scram
 from txstore.server.models import READ, WRITE
 from txstore.server.pgwire.errors import FatalError
-from txstore.server.state import follower
+from txstore.server.state import follower, replica
 
 RECHECK_INTERVAL_S = 5.0
 MAX_CONNECTIONS = 1_000
@@ -72,9 +72,10 @@ def _guarded(function: Callable[[], T]) -> T:
 
 
 def look_up(**condition: object) -> Account | None:
-    """Returns the active user who meets the condition."""
+    """Returns the active user who meets the condition. Raises Unavailable."""
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
+    replica.require_current_users()
     user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
     if user is None:
         return None

@@ -10,13 +10,14 @@
 import logging
 import os
 import secrets
+import sqlite3
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django.apps import apps
 from django.conf import settings
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, OperationalError, connection, transaction
 
 from txstore.errors import DID_NOT_HAPPEN, Conflict, OutcomeUnknown, StoreError, Unavailable
 from txstore.server.accounts.encryption import encrypt
@@ -26,10 +27,19 @@ from txstore.server.state.remote import Head, Snapshot, Version
 from txstore.server.state.tables import Changes, Rows, decrypted, difference, execute, last_id, shared_tables, skip_ids
 
 ADMIN_TOKEN = "txstore_admintoken"
+ACCESS_TABLES = ("auth_", "knox_", "txstore_sqlpassword", ADMIN_TOKEN)  # the beginnings of names
 CONFLICT = "Another host has changed the same thing at the same time, so nothing was changed: try again."
 _MIGRATIONS = "(SELECT count(*) FROM django_migrations)"
 
 logger = logging.getLogger(__name__)
+
+has_stale_users = False
+"""This process has seen newer users or tokens in the store, and could not write them to the replica."""
+
+
+def require_current_users() -> None:
+    if has_stale_users:
+        raise Unavailable("this host cannot save changed users, so nothing was done: check its disk, or use another")
 
 
 def head() -> Head:
@@ -66,6 +76,7 @@ def _explained() -> Iterator[None]:
 @_explained()
 def pull(timeout_s: float) -> None:
     """Brings the replica up to date, or fills a store that has no shared rows. Raises StoreError."""
+    global has_stale_users
     while True:
         local, snapshot = head(), Snapshot(timeout_s)
         if not snapshot.head:
@@ -74,16 +85,22 @@ def pull(timeout_s: float) -> None:
                     return
         elif local == snapshot.head or _copy(local, snapshot):
             break
+    has_stale_users = False
     if execute(f"SELECT 1 FROM txstore_replicastate WHERE migrations <> {_MIGRATIONS}"):
         _publish_migrated_rows()
 
 
 def _copy(local: Head, snapshot: Snapshot) -> bool:
     """Returns False if another thread has changed the replica meanwhile, because the snapshot may be older."""
+    global has_stale_users
     try:
         return _copy_tables(local, snapshot, _outdated(local, snapshot))
     except IntegrityError:  # rows of a migration refer to others that have just been replaced
         return _copy_tables(local, snapshot, list(shared_tables()))
+    except OperationalError as error:
+        if getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_BUSY:
+            has_stale_users = any(name.startswith(ACCESS_TABLES) for name in _outdated(local, snapshot))
+        raise
 
 
 def _copy_tables(local: Head, snapshot: Snapshot, names: list[str]) -> bool:

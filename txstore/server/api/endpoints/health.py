@@ -18,7 +18,7 @@ from monitoring.health.overall import health, is_ready, list_events, verdict
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Page, PageQuery, doc
-from txstore.server.state import follower
+from txstore.server.state import follower, replica
 
 State = Literal[tuple(STATES)]
 CheckName = Literal[tuple(TITLES)]
@@ -118,7 +118,7 @@ def readyz(request: HttpRequest) -> HttpResponse:
     The page needs no token, so it leaves out names, addresses and errors."""
     try:
         found = verdict(poll := collect.status())
-        is_serving, state = is_ready(found, poll) and follower.is_filled(), found.state
+        is_serving, state = is_ready(found, poll) and follower.is_filled() and not replica.has_stale_users, found.state
         checks = {name: each.state for name, each in found.checks.items() if each.is_enabled or any(each.reasons())}
     except (DatabaseError, InterfaceError):
         is_serving, state, checks = False, FAIL, {"database": FAIL}
