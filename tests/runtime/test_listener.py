@@ -7,6 +7,7 @@ import gc
 import resource
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ import pytest
 from nodes.network.connection import ConnectionLimits
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES
 from tests.runtime.harness import (
+    FAST_RETRY,
     RunAsync,
     authenticate,
     must_be_closed,
@@ -28,7 +30,7 @@ from txstore.protocol.credentials import APPLICATION
 from txstore.protocol.handshake import TemporaryRefusal
 from txstore.server.config.authority import Subject
 
-LOW_LIMITS = ConnectionLimits(retry_min_s=0.01, retry_max_s=0.1, unauthenticated=3, clients=2)
+LOW_LIMITS = replace(FAST_RETRY, unauthenticated=3, clients=2)
 
 
 @contextmanager

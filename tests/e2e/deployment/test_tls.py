@@ -83,7 +83,10 @@ def test_a_renewed_certificate_is_served_at_once_and_open_sessions_go_on(servers
         assert session.execute("SELECT 1").fetchall() == [(1,)]
 
 
-def test_the_probes_refuse_the_servers_of_another_authority(servers: Servers, settings: Any, tmp_path: Any) -> None:
+def test_the_probes_refuse_the_servers_of_another_authority(
+    servers: Servers, settings: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(probes, "TIMEOUT_S", int(TIMEOUT_S))
     data_dir, web, sql = servers
     settings.DATA_DIR = other = DataDir(tmp_path)
     other.host_file.write_text(data_dir.host_file.read_text())

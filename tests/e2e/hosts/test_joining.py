@@ -183,7 +183,8 @@ def test_a_host_joins_with_one_command_and_takes_over_from_the_first(first: Up, 
     with pytest.raises(psycopg.OperationalError, match="TLS"):
         connect(empty, password, "disable")
     headers = {"Authorization": f"Bearer {first.data_dir.api_token()}", "Host": "store.example.com"}
-    with httpx.Client(verify=ssl.create_default_context(cafile=first.data_dir.ca_file), timeout=TIMEOUT_S) as client:
+    verify = ssl.create_default_context(cafile=first.data_dir.ca_file)
+    with httpx.Client(verify=verify, timeout=TIMEOUT_S, trust_env=False) as client:
         name = {"sni_hostname": "store.example.com"}
         client.get(f"{host.web_url}/api/v1/tables/accounts", headers=headers, extensions=name).raise_for_status()
     monkeypatch.setattr(reports, "TIMEOUT_S", TIMEOUT_S)
