@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 import psycopg
+import pytest
 
 from tests.support.sql_server import SqlServer
 
@@ -72,6 +73,7 @@ def responses(connection: psycopg.Connection[Any], statements: list[str]) -> dic
     return {sql: cursor.description and cursor.fetchall() for sql, cursor in cursors.items()}
 
 
+@pytest.mark.long
 def test_a_reader_explores_the_store_as_it_would_postgresql(server: SqlServer, database: str) -> None:
     server.add_users()
     with psycopg.connect(database, autocommit=True) as theirs, server.connect() as admin:

@@ -100,6 +100,7 @@ def is_refused(server: SqlServer) -> bool:
         return "E 53400" in raw.send(query("SELECT 1"))
 
 
+@pytest.mark.long
 def test_the_columns_of_a_described_statement_count_while_it_exists(server: SqlServer) -> None:
     wide = f"SELECT {', '.join('*' * 40)} FROM (SELECT {', '.join('v' * 40)} FROM t) AS x"
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:

@@ -16,7 +16,6 @@ import pytest
 
 from tests.support.cluster import ROOT, LocalCluster
 from tests.support.docs import DOCS, examples, run_python_examples
-from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster, Transaction, aio
 from txstore.server import store
@@ -42,7 +41,8 @@ def test_the_examples_of_the_client_print_what_they_show(docs_cluster: LocalClus
     names["cluster"].close()
 
 
-@pytest.mark.parametrize("example", ["shop", long("telecom")])
+@pytest.mark.parametrize("example", ["shop", "telecom"])
+@pytest.mark.long
 def test_each_example_runs_more_than_once_and_prints_what_its_page_shows(
     docs_cluster: LocalCluster, example: str
 ) -> None:

@@ -102,6 +102,7 @@ def test_a_waiting_write_is_ended_at_once_and_not_tried_again(client: Cluster, r
     assert client.query(f"SELECT id, balance FROM ended{len(rows)} WHERE balance > 0")[:] == [[1, 1]]
 
 
+@pytest.mark.long
 def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
     local_cluster: LocalCluster, client: Cluster, web: WebServer
 ) -> None:

@@ -82,6 +82,7 @@ def test_a_node_that_was_away_for_longer_than_logs_are_kept_installs_snapshots(c
     cluster.wait_ready(caught_up=True)
 
 
+@pytest.mark.long
 def test_all_data_survives_killing_all_nodes_after_old_segments_were_deleted(cluster: LocalCluster) -> None:
     with cluster.client() as client:
         before = counter_values(client)
@@ -151,7 +152,12 @@ def is_serving(client: Cluster) -> bool:
 
 
 def test_no_unused_store_file_remains(cluster: LocalCluster) -> None:
-    for node in cluster.node_ids:
+    def unused(node: int) -> list[str] | None:
         folder: Path = cluster.data_dir(node) / "data" / "engines"
         names = [path.name for path in folder.iterdir() if not path.name.endswith(("-wal", "-shm"))]
-        assert len(names) == len({name.split(".")[0] for name in names}) == 10, sorted(names)
+        return None if len(names) == len({name.split(".")[0] for name in names}) == 10 else sorted(names)
+
+    def of_all() -> list[list[str] | None]:
+        return [unused(node) for node in cluster.node_ids]
+
+    eventually(lambda: of_all() == [None] * 3, of_all)  # a thread deletes a store that was just replaced
