@@ -85,7 +85,7 @@ _ENTRY_EXPECTED = (LOCKING, TIMESTAMPING, APPENDED)  # most transactions in thes
 
 
 PING_TICKS = 20  # after this much silence the shard asks the gateway whether it still knows the transaction
-GATEWAY_TIMEOUT_TICKS = 100  # after this much silence the shard aborts the transaction
+GATEWAY_TIMEOUT_TICKS = 80  # after this much silence the shard aborts the transaction
 MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard does
 
 MAX_ACTIVE = 4_096
