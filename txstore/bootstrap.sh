@@ -2,7 +2,7 @@
 # Installs what this project needs before its Python code can run.
 #
 #   bootstrap.sh python            name a missing Python or venv, change nothing
-#   bootstrap.sh venv              the above, then .venv with what requirements.txt pins, and then `postgres`
+#   bootstrap.sh venv              the above, then .venv with what requirements.txt pins, and `postgres`
 #   bootstrap.sh postgres          put conda-forge's PostgreSQL for the nodes into .venv, if micromamba is installed
 #   bootstrap.sh conda DIR NAME... put conda-forge's packages for the long tests into .venv/DIR
 #   bootstrap.sh packages NAME...  install Debian packages as root, or list the missing ones
@@ -55,9 +55,14 @@ make_venv() {
         echo "Making .venv with $("$python" -V)"
         "$python" -m venv --clear .venv
     fi
+}
+
+install_requirements() {
     # The stamp is written last: an installation that broke off is taken up again.
     if ! wanted_state | cmp -s - .venv/installed; then
         .venv/bin/python -m txstore.server.launcher.install requirements.txt
+        # pip would use one core. Like pip, this ignores the files that some packages have for other Pythons.
+        .venv/bin/python -m compileall -qq -j 0 .venv/lib || true
         wanted_state >.venv/installed
     fi
 }
@@ -121,7 +126,9 @@ case "$command" in
 python) check_python ;;
 venv)
     make_venv
-    install_postgres
+    install_postgres &
+    install_requirements
+    wait $!
     ;;
 postgres) install_postgres ;;
 conda) install_from_conda "$@" ;;

@@ -49,7 +49,7 @@ class PipProgress:
 def install(requirements: Path, steps: ProgressDisplay) -> int:
     """Runs pip and returns its exit status."""
     progress = PipProgress(requirements, Path(sysconfig.get_path("purelib")))
-    command = [*PIP, "-r", str(requirements)]
+    command = [*PIP, "--no-compile", "-r", str(requirements)]
     last: deque[str] = deque(maxlen=ERROR_TAIL_LINES)
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as pip:
         lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
