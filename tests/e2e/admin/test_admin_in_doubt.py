@@ -21,7 +21,7 @@ from txstore.client import Cluster
 from txstore.errors import OutcomeUnknown, StoreError
 from txstore.protocol.requests import ABORTED, COMMITTED, IN_DOUBT, TxnSummary
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.alone  # both writes must begin within the second for which the gateway keeps a timestamp
 
 NODES, SHARDS, REPLICAS = 5, 5, 3
 PLACEMENT = initial_placement(NODES, SHARDS, REPLICAS)
