@@ -21,7 +21,7 @@ from typing import Any, Protocol
 import msgspec
 
 from nodes.core.membership import Configuration, Members
-from nodes.sql.schema import Ddl, Fragment, Image, ShardRows, TableDef, TableLifetime
+from nodes.sql.schema import Change, Ddl, Fragment, Image, ShardRows, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, Unavailable
 
 
@@ -76,13 +76,15 @@ class Watermarks(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SpillInfo:
-    """A transaction has `count` spills that are neither committed nor undone. They change only these `tables`."""
+    """A transaction has `count` spills that are neither committed nor undone. They change only these `tables`. Those
+    with the numbers in `ddl` are schema changes."""
 
-    __slots__ = ("count", "tables")
+    __slots__ = ("count", "ddl", "tables")
 
     def __init__(self, count: int) -> None:
         self.count = count
         self.tables: set[int] = set()
+        self.ddl: set[int] = set()
 
 
 class StoreSnapshot(Protocol):
@@ -282,6 +284,9 @@ class Engine(Store, Evaluator, Protocol):
     # -- spills of large transactions
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
         """Installs images of one table. Evaluations see them, but snapshots do not until `publish_spills`."""
+
+    def spill_ddl(self, txn: bytes, number: int, change: Change, ts: int) -> None:
+        """Applies a schema change in the same way. Its entries count as defined at UNCOMMITTED meanwhile."""
 
     def undo_spill(self, txn: bytes, number: int) -> None:
         """Undoes the transaction's newest spill."""

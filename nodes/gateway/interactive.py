@@ -9,7 +9,7 @@ are remembered for late calls; a read-only commit has no other record.
 
 *Invariants*: a transaction that ends with any error but OutcomeUnknown never commits. This gateway never reports both a
 successful fence and a commit for a read-only transaction.
-*Left out*: DDL and idempotency keys.
+*Left out*: idempotency keys.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.multi_step import last_steps
+from nodes.gateway.execution.schema_changes import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders import activity
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
@@ -53,6 +55,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
+from txstore.protocol.classifier import DDL
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
 from txstore.protocol.requests import (
     ABORTED,
@@ -99,6 +102,7 @@ class InteractiveTxn:
         self._is_failed = self._is_numbered = False
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._task: Task | None = None
+        self._ddl: TransactionalDdl | None = None
         self._last_response: CallResult | None = None
         self._waiting: list[Respond] = []
 
@@ -148,8 +152,7 @@ class InteractiveTxn:
             for each in message.statements:
                 each.statement_us = each.statement_us or begun_us // 1000 * 1000  # no later now() may be before it
             on_executed = partial(self._on_executed, begun_us)
-            steps = self._execution(deadline).run_with_locks(message.statements, self._now_us, self._on_planned)
-            self._task = Task(steps, on_executed)
+            self._task = Task(self._run(message.statements, deadline), on_executed)
         elif message.op == COMMIT:
             self.session.lock_timeout_ms = message.lock_timeout_ms
             self._check_and_commit(message.statements, deadline)
@@ -185,6 +188,15 @@ class InteractiveTxn:
 
     def _execution(self, deadline: int) -> Executor:
         return Executor(self._registry.gateway, self._access, self.user, deadline)
+
+    async def _run(self, statements: list[Statement], deadline: int) -> Results:
+        gateway = self._registry.gateway
+        bounds = await gateway.statements.plan(statements, self._now_us, self.user, deadline, 0, self._access.catalog)
+        if bounds[0].kind != DDL:
+            return await self._execution(deadline).run_with_locks(statements, self._now_us, self._on_planned, bounds)
+        self._on_planned(bounds)
+        self._ddl = self._ddl or TransactionalDdl(gateway, self._access, self.user)
+        return await self._ddl.run(statements, self._now_us, deadline)
 
     def _on_planned(self, bounds: list[BoundStatement]) -> None:
         _refuse_catalog_locks(bounds)
@@ -230,11 +242,19 @@ class InteractiveTxn:
         if self._is_failed:
             reason = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
+        elif self._ddl is not None:
+            self._task = Task(
+                self._check_with_ddl(self._ddl, conditions, deadline), partial(self._on_checked, deadline)
+            )
         elif conditions or self._access.deferred:
             checking = self._execution(deadline).check_and_prepare(conditions, self._now_us)
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:
             self._commit(deadline)
+
+    async def _check_with_ddl(self, ddl: TransactionalDdl, conditions: list[Statement], deadline: int) -> None:
+        await self._execution(deadline).check(conditions, self._now_us)
+        await ddl.before_commit(deadline)
 
     def _on_checked(self, deadline: int, error: StoreError | None) -> None:
         if not self.is_done:
@@ -301,14 +321,15 @@ class InteractiveTxn:
         seconds = (self.record.ended_us - self.record.begun_us) / 1e6
         self._host.counts.finished("interactive", self.record.code or COMMITTED, seconds)
         self._registry.on_ended(self.txn, result)
-        self._respond(result if response is None else response)
+        if isinstance(result, Reply) and self._access.catalog is not None:
+            waiting = wait_for_catalog(self._registry.gateway, self._host.now + CATALOG_WAIT_TICKS)
+            Task(waiting, lambda _: self._respond(result))
+        else:
+            self._respond(result if response is None else response)
 
 
 def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:
     """A lock on the catalog would block all changes of tables for as long as the transaction is open."""
-    if any(bound.kind == "ddl" for bound in bounds):
-        message = "a schema change within an interactive transaction: send it, or several, as a request of its own"
-        raise NotSupported(message)
     for number, bound in enumerate(bounds):
         if 0 in bound.fragments or (bound.gathered and any(id == CATALOG_TABLE for _, id, _ in bound.gathered.entries)):
             reason = "a read of txstore_tables within an interactive transaction, because it would block all DDL"

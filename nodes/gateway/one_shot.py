@@ -45,7 +45,7 @@ from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
 from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
-from nodes.gateway.execution.schema_changes import SchemaChanger
+from nodes.gateway.execution.schema_changes import SchemaChanger, wait_for_catalog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.messages import CHANGED_NOTHING
@@ -383,7 +383,7 @@ class OneShotRequest:
         else:
             outcome = await self._attempt({}, partial(changer.run, change))
         if isinstance(outcome, Committed):
-            await changer.wait_for_catalog()
+            await wait_for_catalog(self._gateway, self._deadline)
         else:
             changer.clean_up()
         return outcome

@@ -65,7 +65,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
     request: DdlRequest
 
     def run(self, evaluator: Evaluator) -> DdlPlan:
-        return with_database(evaluator, 0, self._plan)
+        return with_database(evaluator, 0, self._plan, self.request.layer)
 
     def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
         if not self.request.statements:
@@ -224,7 +224,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
     conflicting_rows: PackedRows = []
 
     def run(self, evaluator: Evaluator) -> GatherResult:
-        return with_database(evaluator, 0, self._convert)
+        return with_database(evaluator, 0, self._convert, self.request.layer)
 
     def _convert(self, database: EmbeddedDatabase) -> GatherResult:
         table_pass, source = self.table_pass, self.table_pass.source

@@ -32,7 +32,7 @@ from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable, Scan
-from nodes.sql.schema import TEXT, SequenceState, TableDef
+from nodes.sql.schema import NO_LAYER, TEXT, CatalogLayer, SequenceState, TableDef
 from nodes.sql.sequences import definition_of
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
@@ -100,11 +100,14 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
     spool: SpoolCursor | None = None  # where the rest of a large result may go
     lists_touched: bool = False  # asks for `GatherResult.touched`
+    layer: CatalogLayer = NO_LAYER
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
         with process.in_database_of(self.user, self.gathered.session) if needs_stable_ids else nullcontext():
-            return with_database(evaluator, self.catalog_ts, lambda database: Evaluation(database, self).run())
+            return with_database(
+                evaluator, self.catalog_ts, lambda database: Evaluation(database, self).run(), self.layer
+            )
 
 
 class Evaluation:

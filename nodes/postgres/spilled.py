@@ -40,7 +40,9 @@ class EvaluateSpilled(msgspec.Struct, array_like=True, tag="spilled"):
     directory: str
 
     def run(self, evaluator: Evaluator) -> GatherResult:
-        return with_database(evaluator, self.work.catalog_ts, lambda database: _SpilledEvaluation(database, self).run())
+        return with_database(
+            evaluator, self.work.catalog_ts, lambda database: _SpilledEvaluation(database, self).run(), self.work.layer
+        )
 
 
 class ChosenRows(msgspec.Struct, array_like=True):

@@ -23,7 +23,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.legacy import upgrade_entry
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
-from nodes.sql.schema import TableDef
+from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, TableDef
 from txstore.errors import TooLarge
 from txstore.protocol.requests import Statement
 
@@ -44,9 +44,9 @@ class _WorkerState:
         self.database_name = ""  # "" stands for any free one
         self.entries = Catalog()
         self.stored: dict[str, TableDef] = {}  # the entries as the store has them
-        self.synced: tuple[Evaluator, int, int] | None = None  # the store, its catalog version, and `catalog_ts`
+        self.synced: tuple[Evaluator, int, int, int] | None = None  # like `_planned_for`, then the catalog version
         self.plans = PlanCache()
-        self._planned_for: tuple[Evaluator, int] | None = None  # the store and `catalog_ts`
+        self._planned_for: tuple[Evaluator, int, int] | None = None  # the store, `catalog_ts` and the layer
 
     @contextmanager
     def maintenance(self) -> Iterator[None]:
@@ -76,11 +76,11 @@ class _WorkerState:
         """Yields the database of table_cache.py, whose lock the caller holds. Other workers add entries to it, and
         drop some when the catalog has changed. The connection stays, because the next task may well be similar."""
         self.database_name = CACHE_DATABASE
-        if self.synced != (evaluator, evaluator.catalog_version, 0):
+        if self.synced != (evaluator, 0, 0, evaluator.catalog_version):
             self.disconnect()
         try:
             self.connected().read_loaded()
-            yield self.database_for(evaluator, 0)
+            yield self.database_for(evaluator, 0, NO_LAYER)
         finally:
             self.database_name = ""
             if self.database is not None and self.database.connection.is_bloated:
@@ -99,20 +99,21 @@ class _WorkerState:
                 self.database = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
         return self.database
 
-    def database_for(self, evaluator: Evaluator, catalog_ts: int) -> EmbeddedDatabase:
+    def database_for(self, evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer) -> EmbeddedDatabase:
         database, version = self.connected(), evaluator.catalog_version
         database.wait_for_vacuum()
-        if self.synced != (evaluator, version, catalog_ts):
-            if self._planned_for != (evaluator, catalog_ts):
-                self.plans, self._planned_for = PlanCache(), (evaluator, catalog_ts)
+        source = evaluator, catalog_ts, layer.version
+        if self.synced != (*source, version):
+            if self._planned_for != source:
+                self.plans, self._planned_for = PlanCache(), source
             self.synced = None
             with self.maintenance():
-                self._read(version, _tables(evaluator, catalog_ts))
+                self._read(version, _tables(evaluator, catalog_ts, layer))
                 is_usable = database.sync(self.entries)
             if not is_usable:
                 self.disconnect()
-                return self.database_for(evaluator, catalog_ts)
-            self.synced = evaluator, version, catalog_ts
+                return self.database_for(evaluator, catalog_ts, layer)
+            self.synced = *source, version
         database.connection.trees.clear()
         return database
 
@@ -133,21 +134,29 @@ class _WorkerState:
 process = _WorkerState()
 
 
-def with_database(evaluator: Evaluator, catalog_ts: int, task: Callable[[EmbeddedDatabase], T]) -> T:
+def with_database(
+    evaluator: Evaluator, catalog_ts: int, task: Callable[[EmbeddedDatabase], T], layer: CatalogLayer = NO_LAYER
+) -> T:
     """Runs the task with a database that has the catalog in this store of `s0`. A nonzero `catalog_ts` selects the
-    catalog as of that timestamp. If the server dies, the task runs once more when it is back."""
+    catalog as of that timestamp, and `layer` lies over it. If the server dies, the task runs once more when it is
+    back."""
     try:
         with suppress(PostgresLost):
-            return task(process.database_for(evaluator, catalog_ts))
+            return task(process.database_for(evaluator, catalog_ts, layer))
         process.disconnect()
-        return task(process.database_for(evaluator, catalog_ts))
+        return task(process.database_for(evaluator, catalog_ts, layer))
     finally:
         if process.database is not None and process.database.connection.is_bloated:
             process.disconnect()
 
 
-def _tables(evaluator: Evaluator, catalog_ts: int) -> dict[str, TableDef]:
-    return {table.name: table for table in (evaluator.tables_at(catalog_ts) if catalog_ts else evaluator.tables())}
+def _tables(evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer) -> dict[str, TableDef]:
+    tables = evaluator.tables_at(catalog_ts) if catalog_ts else evaluator.tables()
+    if layer.version:
+        change = msgspec.msgpack.decode(layer.change, type=Change)
+        changed = set(change.ids)
+        tables = [*[each for each in tables if each.id not in changed], *change.put]
+    return {table.name: table for table in tables}
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
@@ -160,6 +169,7 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
     now_us: int
     catalog_ts: int = 0
     templates: list[int] = []
+    layer: CatalogLayer = NO_LAYER
 
     def run(self, evaluator: Evaluator) -> PreparedRequest:
         plans: dict[int, msgspec.Raw] = {}
@@ -174,7 +184,9 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
                 same_plan_as[number], binder = firsts[key]
                 return binder
             now_us = self.statements[number].now_us or self.now_us
-            binder = with_database(evaluator, self.catalog_ts, lambda database: _binder(database, key, now_us))
+            binder = with_database(
+                evaluator, self.catalog_ts, lambda database: _binder(database, key, now_us), self.layer
+            )
             firsts[key], encoded = (number, binder), msgspec.msgpack.encode(binder.plan)
             planned += len(encoded)
             if planned > MAX_PLANNED_BYTES and number:
@@ -201,7 +213,9 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
         if len(statement.params) != len(own.parameters):
             return
         with suppress(Exception):  # the statement has its own plan, so not even a bug here should fail it
-            template = with_database(evaluator, 0, lambda database: make_template(database, key_of(statement), own))
+            template = with_database(
+                evaluator, 0, lambda database: make_template(database, key_of(statement), own), self.layer
+            )
             if template is not None and len(encoded := msgspec.msgpack.encode(template)) <= MAX_CACHED_BYTES:
                 prepared.templates[number] = msgspec.Raw(encoded)
 

@@ -25,7 +25,7 @@ from nodes.core.engine import Digest, Engine, TableRange
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.gateway.base.ownership import SYSTEM_USER
 from nodes.replicas.interfaces import Replica
-from nodes.sql.schema import TableDef
+from nodes.sql.schema import UNCOMMITTED, TableDef
 from txstore.errors import StoreDamaged, StoreError
 
 INTERVAL_TICKS = 200
@@ -80,8 +80,9 @@ class ConsistencyChecker:
         self._count += 1
         self._request_id = request_id = group.served_epoch << 32 | self._count
         first, after = self._next
-        tables = [table for table in cast(Engine, group.store).tables() if table.id >= first][:MAX_TABLES]
-        self._tables = [_range_of(table, after if table.id == first else []) for table in tables]
+        engine = cast(Engine, group.store)  # a replica may undo a definition that is not committed before it reads
+        tables = [each for each in engine.tables() if each.id >= first and engine.defined_at(each.id) != UNCOMMITTED]
+        self._tables = [_range_of(table, after if table.id == first else []) for table in tables[:MAX_TABLES]]
 
         def closed(ts: int, slot: int) -> None:
             for node in group.configuration.members.voters:

@@ -38,7 +38,8 @@ PlanKey = tuple[str, int, bool, TimeSettings, bool]
 class CatalogLookup(Protocol):
     """Looks up entries at one catalog version. Every schema change increments the version."""
 
-    version: int
+    @property
+    def version(self) -> int: ...
 
     def table(self, name: str) -> TableDef | None: ...
 

@@ -26,6 +26,7 @@ IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unle
 
 SHARD_SLOTS = 1024
 CATALOG_TABLE = 1  # the id of the system table on s0 that lists all others
+UNCOMMITTED = (1 << 63) - 1  # stands for the commit timestamp of a transaction that is still open
 
 
 def quote(name: str) -> str:
@@ -160,7 +161,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     `script` creates it in PostgreSQL as `sql_name`, after the entries that it `depends_on`. An entry without a
     `sql_name` was written by version 0.2.0. Its rows are complete from the version `complete_at` on. An entry with a
     `job_id` is still being filled for a schema change, and only that change knows it. A table gets a new `id` when it
-    is emptied or copied, and then has its `first_id` too.
+    is emptied or copied, and then has its `first_id` too. Only a shard's own copy has `gaps` (sqlite/layout.py).
     """
 
     id: int
@@ -182,6 +183,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     job_id: str = ""
     origin: TableOrigin | None = None
     first_id: int = 0
+    gaps: tuple[int, ...] = ()
 
     def __hash__(self) -> int:
         """Lets a definition be the key of a cache, whatever the defaults of its columns are."""
@@ -242,6 +244,20 @@ class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
     version: int
     put: tuple[TableDef, ...] = ()
     dropped: tuple[int, ...] = ()
+
+    @property
+    def ids(self) -> list[int]:
+        return [*self.dropped, *[each.id for each in self.put]]
+
+
+class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
+    """Holds a transaction's uncommitted schema changes as one encoded `Change`. No other layer has its `version`."""
+
+    version: int = 0
+    change: bytes = b""
+
+
+NO_LAYER = CatalogLayer()
 
 
 # No gateway sends the next three changes. The logs of a cluster that 0.3.0 has converted may still hold them.
@@ -349,6 +365,7 @@ class Fragment(msgspec.Struct, array_like=True):
     since: FeedScan | None = None  # the snapshot reads these changes instead of running SQL (nodes/sql/feed.py)
     read_ts: int = 0  # a step of a transaction reads this snapshot and its own writes, and does not take the `locks`
     versions: VersionScan | None = None  # the snapshot reads these for a backup instead of running SQL
+    spills_ddl: bool = False  # the `ddl` takes effect for the transaction's next step, and not only at its commit
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

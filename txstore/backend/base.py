@@ -26,7 +26,6 @@ class DatabaseWrapper(base.DatabaseWrapper):
     introspection_class = DatabaseIntrospection
     ops_class = DatabaseOperations
     SchemaEditorClass = DatabaseSchemaEditor
-    commits_before_ddl = False  # a schema editor that began outside a transaction is open
 
     operators = {
         name: sql.replace("UPPER(%s)", f"UPPER(%s::text {UNICODE})")

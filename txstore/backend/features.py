@@ -6,7 +6,6 @@ from django.db.backends.postgresql import features
 
 
 class DatabaseFeatures(features.DatabaseFeatures):
-    can_rollback_ddl = False
     can_clone_databases = False
     supports_tablespaces = False
     supports_non_deterministic_collations = False

@@ -64,6 +64,4 @@ class DatabaseOperations(operations.DatabaseOperations):
                 super().execute_sql_flush(sql_list)
                 return
             sql_list = [f"TRUNCATE {', '.join(sql.removeprefix(_DELETE).removesuffix(';') for sql in sql_list)}"]
-        with self.connection.cursor() as cursor:  # a schema change cannot be part of a transaction
-            for sql in sql_list:
-                cursor.execute(sql)
+        super().execute_sql_flush(sql_list)

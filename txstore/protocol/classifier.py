@@ -44,9 +44,6 @@ _SUPPORTED_DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
 )
-_ALTERED = re.compile(r"alter \S+ (if exists )?(only )?\S+ (\. \S+ )*(\* )?")
-_DESTRUCTIVE = re.compile(r"(drop|rename|set schema) |alter (?:column )?+\S+ (drop|type|set data type|set expression) ")
-_RESTART = re.compile(r"(?!add |owned )(?:alter (?:column )?+\S+ )?+(?:\S+ )*?(restart) ")
 _MAY_WRITE = re.compile(r"\b(for|nextval|setval)\b", re.I)
 
 
@@ -87,24 +84,6 @@ def is_supported_ddl(tokens: list[str]) -> bool:
 def locks_rows(tokens: list[str]) -> bool:
     """Returns whether a query has FOR UPDATE or another locking clause."""
     return "for" in tokens and not _LOCKING.isdisjoint(pairwise(tokens))
-
-
-def destructive_action(tokens: list[str], tag: str) -> str:
-    """Returns the name of a schema change that loses values, a definition or a name, and otherwise ""."""
-    if tokens[0] in ("drop", "truncate"):
-        return tag
-    if tokens[:3] == ["create", "or", "replace"] and tag == "CREATE VIEW":
-        return "CREATE OR REPLACE VIEW"
-    depth, outer = 0, list[str]()
-    for token in tokens:
-        if not depth:
-            outer.append("quoted " if token[-1] in "\"'$" else f"{token} ")
-        depth += (token in ("(", "[")) - (token in (")", "]"))
-    head = _ALTERED.match(text := "".join(outer).replace(" u & quoted", " quoted").replace(" uescape quoted", ""))
-    for action in text[head.end() :].split(", ") if head else ():
-        if found := _DESTRUCTIVE.match(action) or _RESTART.match(action):
-            return f"{tag} ... {(found[1] or found[2]).upper()}"
-    return ""
 
 
 def is_dml(sql: str) -> bool:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from nodes.core.txn.messages import KeyBinding
-from nodes.sql.schema import Ddl, Image, ShardRows
+from nodes.sql.schema import Change, Ddl, Image, ShardRows
 from txstore.errors import ErrorInfo
 
 FENCED = "fenced"  # the reason of an abort that a fence caused
@@ -73,12 +73,13 @@ class AdvanceWatermarks(msgspec.Struct, array_like=True, tag=47):
 
 class Spill(msgspec.Struct, array_like=True, tag=50):
     """Installs images of one table at the oracle timestamp `ts`, hidden from snapshots until the transaction commits. A
-    transaction numbers its spills from 1 (spilling.py)."""
+    transaction numbers its spills from 1 (spilling.py). It may have a schema change instead of images."""
 
     txn: bytes
     number: int
     ts: int
     images: list[Image]
+    ddl: Change | None = None
 
 
 class UndoSpill(msgspec.Struct, array_like=True, tag=51):

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
 from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepResponse
 from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.private_catalog import PrivateCatalog
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
@@ -20,7 +21,7 @@ from nodes.gateway.execution.statements import Rows, decoded
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.constraints import ConstraintCheck, merge_check
 from nodes.sql.gather.reads import FragmentsByShard
-from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment
+from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
@@ -31,6 +32,7 @@ _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
 NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
+_SavedState = tuple[list[ConstraintCheck], dict[str, bool], frozenset[tuple[str, int]], PrivateCatalog | None]
 
 
 class _Restart(Exception):
@@ -94,11 +96,14 @@ class LockingAccess:
         self._record = record
         self._is_in_statement = False
         self.snapshot: SnapshotAccess | None = None  # of the running statement, under READ COMMITTED
-        # These three are replaced, never modified, so that a savepoint can keep them.
+        # The states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
+        self.sequences: dict[int, dict[int, SequenceState]] = {}
+        # These four are replaced, never modified, so that a savepoint can keep them.
+        self.catalog: PrivateCatalog | None = None  # once it has changed the schema
         self.written: frozenset[tuple[str, int]] = frozenset()  # the shards and ids of tables
         self.deferred: list[ConstraintCheck] = []
         self._modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
-        self._saved: dict[str, tuple[list[ConstraintCheck], dict[str, bool], frozenset[tuple[str, int]]]] = {}
+        self._saved: dict[str, _SavedState] = {}
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
         if self._is_in_statement:
@@ -192,12 +197,12 @@ class LockingAccess:
     def savepoint(self, name: str) -> None:
         self.session.savepoint(name)
         self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
-        self._saved[name] = self.deferred, self._modes, self.written
+        self._saved[name] = self.deferred, self._modes, self.written, self.catalog
 
     def rollback_to(self, name: str) -> None:
         """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.rollback_to(name)
-        self.deferred, self._modes, self.written = self._saved[name]
+        self.deferred, self._modes, self.written, self.catalog = self._saved[name]
 
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
         """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""

@@ -132,13 +132,15 @@ class Executor:
         bounds: list[BoundStatement] | None,
     ) -> Results:
         planner = self._gateway.statements
-        search = _PROBE if len(statements) == 1 and statements[0].is_read_committed else _LOCK_RANGES
+        # No snapshot has the transaction's own schema changes.
+        uses_snapshots = len(statements) == 1 and statements[0].is_read_committed and access.catalog is None
+        search = _PROBE if uses_snapshots else _LOCK_RANGES
         while True:
-            bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline)
+            bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline, 0, access.catalog)
             on_planned(bounds)
             is_abandoned = False
             try:
-                if len(bounds) == 1 and statements[0].is_read_committed and _is_plain_query(bounds[0]):
+                if uses_snapshots and _is_plain_query(bounds[0]):
                     return await self._read_committed(access, bounds)
                 return await self._locking(access, bounds, search)
             except SearchAbandoned:

@@ -351,7 +351,7 @@ class GatherExecutor:
         """An evaluation that was given up leaves its values to the next one."""
         if self._ranges is not None:
             return self._ranges
-        reads, sequences = self._reads, self._gateway.sequences
+        reads, sequences = self._reads, self._gateway.sequences.source_for(self._reads.access)
         self._ranges = ranges = SequenceRanges(sequences, self._gathered, reads.deadline, self._bound.is_explained)
         await ranges.begin(reads if self._catalog_ts else None, self._context)
         return ranges
@@ -366,6 +366,8 @@ class GatherExecutor:
         work.as_text, work.is_qualified = bound.as_text, bound.is_qualified
         work.is_dry_run, work.explains = bound.is_explained, explains
         work.catalog_ts, work.user = self._catalog_ts, self._reads.user
+        if isinstance(access := self._reads.access, LockingAccess) and access.catalog is not None:
+            work.layer = access.catalog.layer
         if self._may_spool(prior_result) and bound.columns and is_last and not explains:
             work.spool = SpoolCursor(self._gateway.host.node, directory_of(work.user, seed))
             self._spools.append(work.spool.directory)

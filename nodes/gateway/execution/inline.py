@@ -11,7 +11,7 @@ import msgspec
 
 from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.execution.access import LockingAccess
-from nodes.gateway.execution.sequences import SequenceRanges
+from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads, plan_check
 from nodes.gateway.execution.statements import Rows, decoded, try_inline
@@ -83,7 +83,8 @@ class InlineExecutor:
         self, inline: InlineInsert | InlineUpdate, reads: ShardReads, skips_conflicts: bool
     ) -> GatherResult:
         if isinstance(inline, InlineInsert):
-            writes = await self._new_rows(inline, reads.deadline, self._gathered.lock_timeout_ms)
+            sequences = self._gateway.sequences.source_for(reads.access)
+            writes = await self._new_rows(inline, sequences, reads.deadline, self._gathered.lock_timeout_ms)
         else:
             writes = await self._update_row(inline, reads)
         if writes is not None and skips_conflicts:
@@ -108,10 +109,12 @@ class InlineExecutor:
             return self._gathered.plan.resolves_conflicts
         return isinstance(error, NeedsPostgres) or error.info.sqlstate.startswith(_VALUE_ERRORS)
 
-    async def _new_rows(self, inline: InlineInsert, deadline: int, lock_timeout_ms: int) -> Writes | None:
+    async def _new_rows(
+        self, inline: InlineInsert, sequences: SequenceSource, deadline: int, lock_timeout_ms: int
+    ) -> Writes | None:
         gateway, gathered = self._gateway, self._gathered
         limited = msgspec.structs.replace(gathered, lock_timeout_ms=lock_timeout_ms)
-        ranges = SequenceRanges(gateway.sequences, limited, deadline, False)
+        ranges = SequenceRanges(sequences, limited, deadline, False)
         await ranges.begin(None, self._context)
         gathered.drawn = ranges.starts
         seed = gateway.statements.seed()
@@ -139,7 +142,7 @@ class InlineExecutor:
         if not isinstance(inline, InlineInsert) or self._gathered.plan.resolves_conflicts:
             return None
         try:  # the request has no id yet by which its client could cancel a long wait for a sequence
-            writes = await self._new_rows(inline, deadline, BUSY_MS)
+            writes = await self._new_rows(inline, self._gateway.sequences, deadline, BUSY_MS)
         except LockNotAvailable:
             return None
         if writes is None or len(writes.steps) != 1 or bound.expect_rows not in (-1, inline.count):

@@ -19,7 +19,7 @@ from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.access import NO_OP, LockingAccess, ShardAccess, SnapshotAccess
 from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
-from nodes.gateway.execution.sequences import stored_state
+from nodes.gateway.execution.sequences import SequenceSource, stored_state
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
 from nodes.postgres.ddl import BackfillPage, PlanDdl
@@ -59,6 +59,7 @@ class SchemaChanger:
         self._request.is_qualified = first.is_qualified
         self._request.is_restore = first.is_restore
         self._lock_timeout_ms = first.lock_timeout_ms
+        self._sequences: SequenceSource = gateway.sequences
         self.rows_read = 0
         self.internal_txn = b""  # the newest one
         self._has_staged = False
@@ -90,14 +91,8 @@ class SchemaChanger:
         while True:
             version = -1
             try:
-                if (
-                    change.needs_staging and access.session.shards
-                ):  # staging would wait for this transaction's own locks
-                    raise table_changed()
-                if change.needs_staging:
-                    await self._stage(change.commit)
-                elif not await access.with_verified_errors(self._read_rows(change, access), self._deadline):
-                    return await _apply_ddl(change.commit, self._deadline, access)
+                if await self._advance(change, access):
+                    return
             except StalePlan as stale:
                 version = stale.version
             except ConstraintViolation as error:
@@ -109,11 +104,17 @@ class SchemaChanger:
                 await self._statements.catch_up(version, self._deadline)
             change = await access.with_verified_errors(self.plan(), self._deadline)
 
-    async def wait_for_catalog(self) -> None:
-        """Lets this node's catalog get the committed change. Otherwise the client's next statement would be planned
-        twice, and its first run would use up values of sequences."""
-        with suppress(StoreError):
-            await self._statements.refresh_catalog(min(self._deadline, self._gateway.host.now + CATALOG_WAIT_TICKS))
+    async def _advance(self, change: DdlPlan, access: LockingAccess) -> bool:
+        """Returns True if the change is complete, and False if it must be planned again."""
+        if change.needs_staging:
+            await self._stage(change.commit, access)
+        elif not await access.with_verified_errors(self._read_rows(change, access), self._deadline):
+            await self._apply(change.commit, access)
+            return True
+        return False
+
+    async def _apply(self, commit: CatalogCommit, access: LockingAccess) -> None:
+        await _apply_ddl(commit, self._deadline, access)
 
     def clean_up(self) -> None:
         """Drops the staged entries of an attempt that did not commit, in the background."""
@@ -123,7 +124,7 @@ class SchemaChanger:
     async def _read_last_values(self, sequences: list[TableDef]) -> None:
         with suppress(StalePlan):
             for each in sequences:
-                state = await self._gateway.sequences.take(each, 0, self._deadline, self._lock_timeout_ms)
+                state = await self._sequences.take(each, 0, self._deadline, self._lock_timeout_ms)
                 self._request.last_values[each.id] = state.last_value
             return
         await self._statements.refresh_catalog(self._deadline)
@@ -134,11 +135,15 @@ class SchemaChanger:
             return True
         planned = dict(self._request.last_values)
         for each in change.narrowed_sequences:
-            state = await stored_state(each, self._reads(access), self._context)
-            self._request.last_values[each.id] = state.last_value
+            self._request.last_values[each.id] = (await self._locked_state(each, access)).last_value
         return planned != self._request.last_values
 
-    async def _stage(self, commit: CatalogCommit) -> None:
+    async def _locked_state(self, sequence: TableDef, access: LockingAccess) -> SequenceState:
+        return await stored_state(sequence, self._reads(access), self._context)
+
+    async def _stage(self, commit: CatalogCommit, access: LockingAccess) -> None:
+        if access.session.shards:  # staging would wait for this transaction's own locks
+            raise table_changed()
         self._has_staged = True
         self._done = [each for each in self._done if each.indexes]  # an index without entries may have missed writes
         await self._run_internal_txn(partial(_apply_ddl, commit, self._deadline))
@@ -278,6 +283,13 @@ class StagedEntrySweeper:
         host = self._gateway.host
         silent_ms = (host.now - self._heard_at[job_id]) * TICK_MS
         return silent_ms > host.constants.txn_age_max_ms or has_expired(job_id, host.clock_ms() * 1000)
+
+
+async def wait_for_catalog(gateway: Services, deadline: int) -> None:
+    """Lets this node's catalog get a committed change. Otherwise the client's next statement would be planned twice,
+    and its first run would use up values of sequences."""
+    with suppress(StoreError):
+        await gateway.statements.refresh_catalog(min(deadline, gateway.host.now + CATALOG_WAIT_TICKS))
 
 
 async def _drop_staged(gateway: Services, job_id: str) -> None:

@@ -11,7 +11,7 @@ it could wait behind a schema change which waits for that transaction, and no wo
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -24,9 +24,11 @@ from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.tasks import Deadlines, Future, Task
 from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.dispatch.rpc import RpcClient
+from nodes.gateway.execution.access import LockingAccess, ShardAccess
 from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.statements import decoded
 from nodes.sql import sequences
-from nodes.sql.gather.reads import ReadContext, ReadPlan, by_keys
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, by_keys
 from nodes.sql.gather.rows import unpack
 from nodes.sql.plan import GatherStatement
 from nodes.sql.schema import SequenceState, TableDef
@@ -47,6 +49,13 @@ class SequenceAllocator:
         self._cached: dict[int, tuple[int, SequenceState, int]] = {}  # maps an id to its version, state and values left
         self._inherited: list[tuple[Collection[int], bytes]] = []
         self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
+
+    def source_for(self, access: ShardAccess) -> SequenceSource:
+        return (
+            TxnSequences(self, access, self._host.shards)
+            if isinstance(access, LockingAccess) and access.sequences
+            else self
+        )
 
     @contextmanager
     def inherit_priority(self, ids: Collection[int], priority: bytes) -> Iterator[None]:
@@ -171,6 +180,56 @@ class SequenceAllocator:
         raise Unavailable(message)
 
 
+class TxnSequences:
+    """Serves a transaction whose schema changes have locked sequences, which nobody else can advance for it. Their
+    states stay in memory until the commit, so that undoing a statement gives no value out twice. As in PostgreSQL,
+    undoing an ALTER also returns to the state before it."""
+
+    def __init__(self, shared: SequenceAllocator, access: LockingAccess, shards: int) -> None:
+        self._shared, self._access, self._shards = shared, access, shards
+
+    async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
+        if sequence.id not in self._access.sequences:
+            return await self._shared.take(sequence, count, deadline, lock_timeout_ms)
+        state = self._state_of(sequence)
+        if state is None:
+            shard = sequences.shard_of(sequence, self._shards)
+            fragments = sequences.fragments_of(sequence, sequences.update_to_advance(sequence, 0))
+            rows = await self._access.run({shard: fragments}, deadline)
+            state = sequences.from_row(sequence, decoded(rows[shard])[1].rows[0])
+        self._access.sequences[sequence.id][sequence.version] = after(sequence, state, count)
+        return state
+
+    async def set(
+        self, sequence: TableDef, state: SequenceState, seen: SequenceState | None, deadline: int, lock_timeout_ms: int
+    ) -> None:
+        if sequence.id in self._access.sequences:
+            self._access.sequences[sequence.id][sequence.version] = state
+        else:
+            await self._shared.set(sequence, state, seen, deadline, lock_timeout_ms)
+
+    def adopt(self, sequence: TableDef) -> None:
+        """Call it with the current definition before and after each change. It forgets the versions that are undone."""
+        states = self._access.sequences.get(sequence.id, {})
+        self._access.sequences[sequence.id] = {at: each for at, each in states.items() if at <= sequence.version}
+
+    def _state_of(self, sequence: TableDef) -> SequenceState | None:
+        states = self._access.sequences[sequence.id]
+        return states.get(max([each for each in states if each <= sequence.version], default=0))
+
+    def writes(self, table_of: Callable[[int], TableDef | None]) -> FragmentsByShard:
+        """Returns the step that stores the states."""
+        parts: FragmentsByShard = {}
+        for id in self._access.sequences:
+            if (sequence := table_of(id)) is not None and (state := self._state_of(sequence)) is not None:
+                fragments = sequences.fragments_of(sequence, sequences.update_to_set(sequence, state, False))
+                parts.setdefault(sequences.shard_of(sequence, self._shards), []).extend(fragments)
+        return parts
+
+
+SequenceSource = SequenceAllocator | TxnSequences
+
+
 async def stored_state(sequence: TableDef, reads: ShardReads, context: ReadContext) -> SequenceState:
     """Reads the row within the caller's transaction: at its snapshot, or under a lock."""
     (found,) = await reads.fetch([ReadPlan(context, sequence, by_keys(context, sequence, [(sequence.id,)]), "by key")])
@@ -184,7 +243,7 @@ class SequenceRanges:
     If their number is not known, a first run with arbitrary values shows it. A run that `is_dry_run` takes nothing.
     """
 
-    def __init__(self, source: SequenceAllocator, gathered: GatherStatement, deadline: int, is_dry_run: bool) -> None:
+    def __init__(self, source: SequenceSource, gathered: GatherStatement, deadline: int, is_dry_run: bool) -> None:
         plan = gathered.plan
         self._lock_timeout_ms = gathered.lock_timeout_ms
         self._source, self._plan, self._deadline, self._is_dry = source, plan, deadline, is_dry_run

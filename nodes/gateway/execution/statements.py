@@ -20,6 +20,7 @@ from nodes.core.work import Work
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.ownership import missing_right
+from nodes.gateway.base.private_catalog import PrivateCatalog
 from nodes.gateway.base.statistics import StatementStatistics
 from nodes.gateway.base.tasks import Deadlines, Future
 from nodes.gateway.dispatch.as_of import AsOf
@@ -29,7 +30,7 @@ from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
-from nodes.sql.prepare import PlanCache, check_reserved_table, has_long_values, key_of, prepare
+from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.storage.merge import results_of
@@ -69,17 +70,24 @@ class StatementProcessor:
         self._seeds = 0
 
     async def plan(
-        self, statements: list[Statement], now_us: int, user: int, deadline: int, catalog_ts: int = 0
+        self,
+        statements: list[Statement],
+        now_us: int,
+        user: int,
+        deadline: int,
+        catalog_ts: int = 0,
+        private: PrivateCatalog | None = None,
     ) -> list[BoundStatement]:
-        """Returns the statements bound to their parameters. With `catalog_ts`, it uses the catalog as of then."""
+        """Returns the statements bound to their parameters. With `catalog_ts`, it uses the catalog as of then. A
+        transaction that has changed the schema passes its `private` one."""
         if any(each.appends_timestamp for each in statements):
             await self._attempts.fetch_timestamp(deadline)
             statements = [_with_time(each, self._attempts.newest_ts) for each in statements]
         is_current = False
         while True:
-            found = None if catalog_ts else self._bind_inline(statements, now_us)
+            found = None if catalog_ts else self._bind_inline(statements, now_us, private)
             if found is None:
-                found = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts)
+                found = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts, private)
             if found.error is not None and LONG_KEY in found.error.detail:
                 sql = statements[found.error.statement].sql
                 statements = [replace(each, in_pages=True) if each.sql == sql else each for each in statements]
@@ -169,37 +177,54 @@ class StatementProcessor:
         return done
 
     async def _plan_in_worker(
-        self, statements: list[Statement], now_us: int, user: int, deadline: int, catalog_ts: int
+        self,
+        statements: list[Statement],
+        now_us: int,
+        user: int,
+        deadline: int,
+        catalog_ts: int,
+        private: PrivateCatalog | None,
     ) -> PreparedRequest:
         work = PlanStatements(statements, self._host.shards, now_us, catalog_ts)
+        plans, catalog = self._plans_for(private)
+        if private is not None:
+            work.layer = private.layer
         if not catalog_ts and _characters(statements) <= MAX_CHARACTERS:
-            work.templates = [
-                at for at, each in enumerate(statements) if self.plans.wants_template(each, self._catalog)
-            ]
+            work.templates = [at for at, each in enumerate(statements) if plans.wants_template(each, catalog)]
         found: PreparedRequest = await self._in_worker(work, user, deadline)
         found.unpack()
         for number, plan in found.plans.items():
-            self.plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
+            plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))
         for number, plan in found.templates.items():
-            self.plans.put_template(statements[number], Binder(_decode_plan(plan)), len(plan))
+            plans.put_template(statements[number], Binder(_decode_plan(plan)), len(plan))
         return found
 
-    def _bind_inline(self, statements: Sequence[Statement], now_us: int) -> PreparedRequest | None:
+    def _plans_for(self, private: PrivateCatalog | None) -> tuple[PlanCache, CatalogLookup]:
+        if private is None:
+            return self.plans, self._catalog
+        return private.plans, private
+
+    def _bind_inline(
+        self, statements: Sequence[Statement], now_us: int, private: PrivateCatalog | None
+    ) -> PreparedRequest | None:
         """Returns None if a plan is missing, or if binding takes too long for the event loop."""
         if _characters(statements) > MAX_CHARACTERS:
             return None
         try:
             with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-                return self._bind_cached(list(statements), now_us)
+                return self._bind_cached(list(statements), now_us, private)
         except Exception:  # mostly BudgetExceeded; a literal that triggers a bug must not crash the node either
             return None
 
-    def _bind_cached(self, statements: list[Statement], now_us: int) -> PreparedRequest | None:
+    def _bind_cached(
+        self, statements: list[Statement], now_us: int, private: PrivateCatalog | None
+    ) -> PreparedRequest | None:
+        plans, catalog = self._plans_for(private)
         binders: list[Binder] = []
         parameters = 0
         for number, statement in enumerate(statements):
-            binder = self.plans.get(key_of(statement), self._catalog)
-            if binder is None and (found := self.plans.get_template(statement, self._catalog)) is not None:
+            binder = plans.get(key_of(statement), catalog)
+            if binder is None and (found := plans.get_template(statement, catalog)) is not None:
                 statement, binder = found
                 statements[number] = statement
             if binder is None or has_long_values(statement):

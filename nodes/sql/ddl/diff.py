@@ -39,14 +39,19 @@ class DryRun(NamedTuple):
 
 class SchemaDiff:
     """`old` and `new` map the embedded database's ids to entries. A new entry has the id 0 unless it keeps the rows of
-    an old one. `copied` lists the tables whose rows have to move. `seq_states` is as in `DdlRequest`. Raises
-    NotSupported."""
+    an old one. `copied` lists the tables whose rows have to move. `seq_states` and `empty_tables` are as in
+    `DdlRequest`. Raises NotSupported."""
 
     def __init__(
-        self, dry_run: DryRun, entries: Catalog, names: TypeNames, seq_states: dict[str, SequenceState]
+        self,
+        dry_run: DryRun,
+        entries: Catalog,
+        names: TypeNames,
+        seq_states: dict[str, SequenceState],
+        empty_tables: list[int],
     ) -> None:
         self.statements, self.before, self.after, self._shard_by, self._is_restore = dry_run
-        self.names, self._seq_states = names, seq_states
+        self.names, self._seq_states, self._empty_tables = names, seq_states, empty_tables
         self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements)
@@ -56,6 +61,9 @@ class SchemaDiff:
 
     def of_kind(self, kind: str, table: str = "") -> list[str]:
         return [id for id, each in self.after.items() if each.kind == kind and table in ("", self.owner(id))]
+
+    def may_have_rows(self, id: str) -> bool:
+        return id in self.old and not self.truncates and self.old[id].id not in self._empty_tables
 
     def owner(self, id: str) -> str:
         """Returns the table of an index, the child table of a foreign key, or ""."""

@@ -64,7 +64,7 @@ class PassPlanner:
     def plan(self) -> list[TablePass]:
         """Returns the passes, beginning with those that let writers continue. Raises NotSupported."""
         diff = self._diff
-        tables = [] if diff.truncates else [id for id in diff.of_kind(TABLE) if id in diff.old]
+        tables = filter(diff.may_have_rows, diff.of_kind(TABLE))
         return sorted((each for id in tables for each in self._passes_for(id)), key=lambda each: not each.is_online)
 
     def _passes_for(self, id: str) -> list[TablePass]:

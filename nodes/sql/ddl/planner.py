@@ -6,6 +6,9 @@ their real names. So a request that needs them is planned twice.
 Every user shard gets the change under the X locks of its entries. Then `s0` gets it (attempt.py), under the X lock of
 the catalog table. `s0` compares the catalog version that the change was planned with, so schema changes happen one at a
 time, and the later of two concurrent ones is planned again. A change that does nothing only has that version compared.
+
+A change also locks its new names, and takes IS on the entries that it builds on. So it waits for the uncommitted
+changes of a transaction that it would conflict with (nodes/gateway/execution/transactional_ddl.py).
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from nodes.sql import keys
 from nodes.sql.binding import placeholders
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.diff import DryRun, SchemaDiff
@@ -24,9 +28,12 @@ from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.schema import (
     CATALOG_TABLE,
+    NO_LAYER,
     SEQUENCE,
     SYSTEM_TABLE,
     TABLE,
+    TEXT,
+    CatalogLayer,
     Change,
     Fragment,
     Lock,
@@ -60,12 +67,15 @@ class CatalogCommit(msgspec.Struct, array_like=True):
         return {"s0": self.catalog, **users}
 
 
-def commit_of(shards: int, catalog: Catalog, put: Sequence[TableDef], dropped: Sequence[TableDef]) -> CatalogCommit:
+def commit_of(
+    request: DdlRequest, catalog: Catalog, put: Sequence[TableDef], dropped: Sequence[TableDef]
+) -> CatalogCommit:
     """An entry with the id 0 gets a new one."""
     if not put and not dropped:
         return CatalogCommit([Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, catalog=catalog.version)])
-    version = catalog.version + max(1, sum(entry.id == 0 for entry in put))
-    ids = iter(range(catalog.version + 1, version + 1))
+    last_used = request.last_version or catalog.version
+    version = last_used + max(1, sum(entry.id == 0 for entry in put))
+    ids = iter(range(last_used + 1, version + 1))
     stamped = [
         replace(
             each,
@@ -82,11 +92,25 @@ def commit_of(shards: int, catalog: Catalog, put: Sequence[TableDef], dropped: S
         raise TooLarge(f"the changed definitions have over {MAX_CHANGE_BYTES} bytes together: split the request")
     existing = [*dropped, *(catalog.by_id[entry.id] for entry in put if entry.id)]
     change = Change(version, tuple(stamped), tuple([entry.id for entry in dropped]))
-    locks = [Lock(id, b"", "X") for id in sorted({*change.dropped, *(entry.id for entry in stamped)})]
+    locks = _locks(catalog, change)
     broadcast = Fragment(0, "", [], [(each.id, each.version) for each in existing], locks, writes=True, ddl=change)
-    first = Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, ddl=change, catalog=catalog.version)
-    fragments = [first, *map(_delete_catalog_row, _tables(existing)), *map(_insert_catalog_row, _tables(stamped))]
-    return CatalogCommit(fragments, broadcast, shards)
+    return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards)
+
+
+def _locks(catalog: Catalog, change: Change) -> list[Lock]:
+    needed = {each.id for entry in change.put for each in catalog.dependencies(entry)} - {CATALOG_TABLE, *change.ids}
+    names = [each.name for each in change.put if not each.job_id and catalog.table(each.name) is None]
+    return [
+        *[Lock(id, b"", "X") for id in sorted(set(change.ids))],
+        *[Lock(id, b"", "IS") for id in sorted(needed)],
+        *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), "X") for name in names],
+    ]
+
+
+def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]) -> list[Fragment]:
+    """Returns what `s0` runs if its catalog has this version. The change replaces or drops the `existing` entries."""
+    first = Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, ddl=change, catalog=version)
+    return [first, *map(_delete_catalog_row, _tables(existing)), *map(_insert_catalog_row, _tables(change.put))]
 
 
 def _tables(entries: Sequence[TableDef]) -> list[TableDef]:
@@ -109,7 +133,10 @@ class DdlRequest(msgspec.Struct, array_like=True):
     """Holds the DDL statements of a request. `job_id` marks its staged entries, and begins with the time in
     microseconds after which they are abandoned. `seq_states` maps new sequences to the states that a pass has left.
     `last_values` are those of existing sequences, by id.
-    `converted` has the ids of the tables in whose copy a pass has changed values."""
+    `converted` has the ids of the tables in whose copy a pass has changed values.
+
+    Within a transaction, it is planned in that one's `layer`, and gets the ids and the version after `last_version`.
+    The tables with the ids in `empty_tables` need no pass."""
 
     statements: list[str]
     shards: int
@@ -122,6 +149,9 @@ class DdlRequest(msgspec.Struct, array_like=True):
     converted: list[int] = []
     is_qualified: bool = False  # see `Statement`
     is_restore: bool = False  # likewise
+    layer: CatalogLayer = NO_LAYER
+    last_version: int = 0
+    empty_tables: list[int] = []
 
 
 class DdlPlan(msgspec.Struct, array_like=True):
@@ -141,7 +171,7 @@ class DdlPlan(msgspec.Struct, array_like=True):
 
 def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames) -> DdlPlan:
     """Raises NotSupported for features that the store does not have."""
-    diff = SchemaDiff(dry_run, entries, names, request.seq_states)
+    diff = SchemaDiff(dry_run, entries, names, request.seq_states, request.empty_tables)
     put, dropped = diff.changed(), diff.dropped()
     changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]})
     changed += [name for each in put.values() for name in each.depends_on if name.startswith(SYSTEM_PREFIX)]
@@ -155,7 +185,7 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
     }
     passes = PassPlanner(diff, entries, targets, request.shards).plan()
     if new := [_staged(request, diff, id) for id in filled if id not in staged]:
-        commit = commit_of(request.shards, entries, [*new, *_tables_of(entries, new + abandoned)], abandoned)
+        commit = commit_of(request, entries, [*new, *_tables_of(entries, new + abandoned)], abandoned)
         return DdlPlan(commit, changed, needs_staging=True)
     abandoned += [each for each in _staged_by(request, entries) if each not in staged.values()]  # of an earlier plan
     put |= {id: replace(put[id], id=entry.id, complete_at=THIS_VERSION) for id, entry in staged.items()}
@@ -163,7 +193,7 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
         if diff.old[id].id in request.converted:
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
-    commit = commit_of(request.shards, entries, [*put.values(), *others], dropped + abandoned)
+    commit = commit_of(request, entries, [*put.values(), *others], dropped + abandoned)
     narrowed_sequences = [
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]
@@ -179,7 +209,7 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
 def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
     """Plans to drop the staged entries of a request."""
     staged = _staged_by(request, entries)
-    return DdlPlan(commit_of(request.shards, entries, _tables_of(entries, staged), staged), [])
+    return DdlPlan(commit_of(request, entries, _tables_of(entries, staged), staged), [])
 
 
 def has_expired(job_id: str, now_us: int) -> bool:
@@ -205,7 +235,7 @@ def _needs_staging(diff: SchemaDiff, id: str) -> bool:
     entry = diff.new[id]
     checks_writes = bool(diff.after[id].using) and not diff.old_id(id) and diff.owner(id) not in diff.copied
     is_new_index = (entry.is_stored_index or checks_writes) and not entry.id
-    return id in diff.copied or (is_new_index and diff.owner(id) in diff.old and not diff.truncates)
+    return (id in diff.copied or is_new_index) and diff.may_have_rows(diff.owner(id) or id)
 
 
 def _hidden_name(request: DdlRequest, entry: TableDef) -> str:

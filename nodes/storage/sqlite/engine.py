@@ -22,7 +22,18 @@ import apsw
 import msgspec
 
 from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Watermarks
-from nodes.sql.schema import Ddl, FeedScan, Fragment, Image, ShardRows, TableDef, TableLifetime, as_change
+from nodes.sql.schema import (
+    UNCOMMITTED,
+    Change,
+    Ddl,
+    FeedScan,
+    Fragment,
+    Image,
+    ShardRows,
+    TableDef,
+    TableLifetime,
+    as_change,
+)
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import NO_TABLES, STEPS_PER_ROW, SqliteConnection, open_file
@@ -32,7 +43,14 @@ from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
 from nodes.storage.sqlite.layout import Layout
 from nodes.storage.sqlite.store import SqliteStore
-from nodes.storage.sqlite.tables import CATALOG_DDL, SqliteTables, catalog_at, connection_for, connection_with_empty
+from nodes.storage.sqlite.tables import (
+    CATALOG_DDL,
+    SqliteTables,
+    catalog_at,
+    connection_for,
+    connection_with_empty,
+    with_gaps_of,
+)
 from nodes.storage.sqlite.versions import read_versions
 from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 
@@ -180,11 +198,19 @@ class SqliteEngine(SqliteStore):
         layout = self._tables.layouts[images[0].table]
         self._step(lambda: spills.hide(self._main, layout, txn, number, images, ts))
 
+    def spill_ddl(self, txn: bytes, number: int, change: Change, ts: int) -> None:
+        self.define(change, UNCOMMITTED)
+        self._step(lambda: spills.hide_ddl(self._main, txn, number, change.ids, ts))
+
     def undo_spill(self, txn: bytes, number: int) -> None:
-        self._step(lambda: spills.undo(self._main, self._tables.layouts, txn, number))
+        def undo() -> None:
+            ddl = spills.undo(self._main, self._tables.layouts, txn, number)
+            self._tables.undo(ddl.tables, ddl.written)
+
+        self._step(undo)
 
     def publish_spills(self, txn: bytes, commit_ts: int) -> None:
-        self._step(lambda: spills.publish_spills(self._main, txn, commit_ts))
+        self._step(lambda: self._tables.publish(spills.publish_spills(self._main, txn, commit_ts), commit_ts))
 
     def spilled(self) -> dict[bytes, SpillInfo]:
         return spills.spilled(self._main)
@@ -287,7 +313,7 @@ class SqliteEngine(SqliteStore):
         """Runs one fragment of an evaluation. Raises STATEMENT_ERRORS if the statement fails."""
         if fragment.ddl is not None:
             for table in as_change(fragment.ddl).put:
-                connection_with_empty(Layout(table))  # raises if SQLite refuses the definition
+                connection_with_empty(Layout(with_gaps_of(self.table(table.id), table)))  # raises if SQLite refuses it
         if not fragment.sql:
             return ShardRows([], 0)
         if fragment.writes:

@@ -15,7 +15,7 @@ from nodes.sql.schema import ALL_CHANGES, DELETES, FIRST_ROWS, LAST_ROWS, FeedSc
 from nodes.sql.time_budget import MAX_COPIED_ON_LOOP, BudgetExceeded
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import COMMITTED
-from nodes.storage.sqlite.spills import hidden_between
+from nodes.storage.sqlite.spills import hidden_between, read_timestamp
 
 ChangedKey = tuple[int, int, list[Any]]
 """Holds the timestamp before a change, its commit timestamp, and its key."""
@@ -71,6 +71,7 @@ class ChangeScanner:
         """Finds the keys of all rows at `ts`, which is the table's first or last timestamp."""
         scan, keys = self._scan, self._keys
         commit_ts = ts if scan.part == FIRST_ROWS else ts + 1
+        ts = read_timestamp(self._connection, self._table, ts)  # the transaction that ends a table may have written it
         rest = f" AND ({keys}) > ({self._placeholders()})" if scan.key else ""
         parts = [
             f"SELECT {keys} FROM {scan.table} WHERE _ts <= ?1{rest}",

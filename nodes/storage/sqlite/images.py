@@ -67,7 +67,7 @@ def net_images(
             image = _image(layout, old, new)
             images.append(image)
         else:
-            image.row = None if new is None else list(new[1:])
+            image.row = None if new is None else layout.values_of(new)
         if new is not None:
             live[name, layout.stored_key_of(new)] = image
         elif image.old_key is not None:
@@ -87,7 +87,7 @@ def set_old_bytes(images: Sequence[Image], changes: Sequence[PreUpdate], layouts
 
 def _image(layout: Layout, old: Row | None, new: Row | None) -> Image:
     """Returns the image of the first change to a row."""
-    row = None if new is None else list(new[1:])
+    row = None if new is None else layout.values_of(new)
     if old is None:
         return Image(layout.table.id, None, 0, row)
     assert old[0] > 0, "a row written by this evaluation is not a committed version"

@@ -4,6 +4,9 @@ A table becomes two STRICT, WITHOUT ROWID tables. `t{id}_{shape}` holds the curr
 `t{id}_{shape}__history` the superseded ones (`_ts`, `_end`, columns). A user's INSERT gets `_ts` 0, which no committed
 version has, and an UPDATE keeps the old `_ts`. `_ts` comes first, so that an added column is always the last one.
 
+If ADD COLUMN is rolled back after rows were written, their records still have a value for it. It then stays as an
+unused column, a *gap*. `TableDef.gaps` has the position of the column that follows each.
+
 *Invariants*: each statement is built once per table, not per call. A constraint's physical name consists of the
 physical table and a number, so SQLite's message identifies exactly one constraint.
 An index is a table of its own. See docs/architecture/4-engine.md.
@@ -24,6 +27,7 @@ from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
 
 RANGE, BOOL, REAL, CHECK = "range", "bool", "real", "check"
 COMMITTED = "_ts <> 0"  # only queries with this condition use the index of `_ts`, and no evaluation writes to it
+_GAP = "gap".ljust(64, "_")  # no user's column has so long a name that ends in a digit
 BATCH_VALUES = 100  # measured: one INSERT for these takes half as long as one for each row
 # A layout takes a few times the bytes of its definition.
 SMALL_BYTES, SMALL_CACHE_SIZE, LARGE_CACHE_SIZE = 4 << 10, 10_000, 50
@@ -51,6 +55,18 @@ class Layout:
         begins = quote(f"{table.physical}__begins")
         self.create_ts_index = f"CREATE INDEX {begins} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
         self._build_statements()
+
+    def values_of(self, stored: Sequence[Any]) -> list[Any]:
+        """Returns the table's columns of a row that begins with `_ts`."""
+        values = list(stored[1:])
+        for position in self.table.gaps:
+            del values[position]
+        return values
+
+    def _with_gaps(self, columns: list[str]) -> list[str]:
+        for number, position in enumerate(self.table.gaps):
+            columns.insert(position + number, f"{_GAP}{number} ANY")
+        return columns
 
     def _build_statements(self) -> None:
         """Builds the statements, which take these parameters:
@@ -80,23 +96,23 @@ class Layout:
         self.cleared_sizes = f"SELECT {size} FROM {current} WHERE _ts <= ? LIMIT ?"
         self.find = f"SELECT _ts FROM {current} WHERE {by_key}"
         columns = ", ".join(names)
-        self.archive = (
-            f"INSERT OR FAIL INTO {history} SELECT _ts, ?, {columns} FROM {current} WHERE {by_key} AND _ts = ?"
-        )
-        self.restore = f"INSERT INTO {current} SELECT _ts, {columns} FROM {history} WHERE _end = ?"
+        into, into_history = f"INTO {current} (_ts, {columns})", f"INTO {history} (_ts, _end, {columns})"
+        found = f"FROM {current} WHERE {by_key} AND _ts = ?"
+        self.archive = f"INSERT OR FAIL {into_history} SELECT _ts, ?, {columns} {found}"
+        self.restore = f"INSERT {into} SELECT _ts, {columns} FROM {history} WHERE _end = ?"
         self.unarchive = f"DELETE FROM {history} WHERE _end = ?"
-        self.remove = f"DELETE FROM {current} WHERE {by_key} AND _ts = ?"
+        self.remove = f"DELETE {found}"
         assigned = ", ".join([*values, f"_ts = ?{width + 1}"])
         self.replace = f"UPDATE {current} SET {assigned} WHERE {by_row_key} AND _ts = ?{width + 2}"
         last_end = f"(SELECT _end FROM {history} WHERE {by_row_key} ORDER BY _ts DESC LIMIT 1)"
         row = ", ".join(f"?{at + 1}" for at in range(width))
-        self.stage = f"INSERT INTO {current} SELECT ?{width + 1}, {row}"
+        self.stage = f"INSERT {into} SELECT ?{width + 1}, {row}"
         is_new = f"coalesce({last_end}, 0) <= ?{width + 1}"
-        self.insert = f"INSERT OR FAIL INTO {current} SELECT ?{width + 1}, {row} WHERE {is_new}"
+        self.insert = f"INSERT OR FAIL {into} SELECT ?{width + 1}, {row} WHERE {is_new}"
         by_value = " AND ".join(f"{names[at]} = added.column{at + 1}" for at in table.primary_key)
         rows = ", ".join([f"({','.join('?' * width)})"] * self.batch_rows)
         self.insert_many = (
-            f"INSERT OR FAIL INTO {current} SELECT ?1, * FROM (VALUES {rows}) AS added"
+            f"INSERT OR FAIL {into} SELECT ?1, * FROM (VALUES {rows}) AS added"
             f" WHERE coalesce((SELECT _end FROM {history} WHERE {by_value} ORDER BY _ts DESC LIMIT 1), 0) <= ?1"
         )
 
@@ -108,7 +124,9 @@ class Layout:
         table = self.table
         parts = ["_ts INTEGER NOT NULL DEFAULT 0"]
         key = table.primary_key
-        parts += [_column_ddl(column, column.not_null or at in key) for at, column in enumerate(table.columns)]
+        parts += self._with_gaps(
+            [_column_ddl(each, each.not_null or at in key) for at, each in enumerate(table.columns)]
+        )
         parts.append(f"PRIMARY KEY ({self._key_names()})")
         for column in table.columns:
             name = column.sql
@@ -127,7 +145,7 @@ class Layout:
         """Only key columns are NOT NULL here, because versions older than a column have no value for it."""
         table = self.table
         parts = ["_ts INTEGER NOT NULL", "_end INTEGER NOT NULL"]
-        parts += [_column_ddl(column, at in table.primary_key) for at, column in enumerate(table.columns)]
+        parts += self._with_gaps([_column_ddl(each, at in table.primary_key) for at, each in enumerate(table.columns)])
         parts.append(f"PRIMARY KEY ({self._key_names()}, _ts)")
         return f"CREATE TABLE {quote(table.physical + '__history')} ({', '.join(parts)}) STRICT, WITHOUT ROWID"
 

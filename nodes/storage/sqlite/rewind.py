@@ -90,7 +90,9 @@ def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized
     connection.execute(f"DELETE FROM {history} WHERE _ts > ?", (read_ts,))
     if Layout(earlier).create != Layout(table).create:
         _copy_into(connection, Layout(earlier), columns)
-    connection.execute(f"INSERT INTO {current} SELECT _ts, {columns} FROM {history} WHERE _end > ?", (read_ts,))
+    connection.execute(
+        f"INSERT INTO {current} (_ts, {columns}) SELECT _ts, {columns} FROM {history} WHERE _end > ?", (read_ts,)
+    )
     connection.execute(f"DELETE FROM {history} WHERE _end > ?", (read_ts,))
 
 
@@ -120,7 +122,7 @@ def _copy_into(connection: SqliteConnection, layout: Layout, columns: str) -> No
     ):
         connection.execute(f"ALTER TABLE {name} RENAME TO engine_rewound")
         connection.execute(create)
-        connection.execute(f"INSERT INTO {name} SELECT {stamps}, {columns} FROM engine_rewound")
+        connection.execute(f"INSERT INTO {name} ({stamps}, {columns}) SELECT {stamps}, {columns} FROM engine_rewound")
         connection.execute("DROP TABLE engine_rewound")
     connection.execute(layout.create_end_index)
     if layout.table.kind == TABLE:

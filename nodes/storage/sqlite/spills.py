@@ -5,6 +5,8 @@ with spills. It reaches from the first spill to the commit timestamp, and is ope
 the interval reads the table as it was just before. `engine_spills` has the keys that each spill wrote, and the history
 has the versions that it replaced. The first spill creates both tables.
 
+A schema change within a transaction is spilled too. It opens intervals for its entries, and tables.py applies it.
+
 *Invariants*: only the interval's transaction writes the table within the interval, because it holds X on the table.
 Undoing the newest spill restores the rows and the history exactly. An interval and its history stay until the horizon
 has passed its end.
@@ -17,12 +19,12 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from nodes.core.engine import SpillInfo
-from nodes.sql.schema import Image
+from nodes.sql.schema import UNCOMMITTED, Image
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.layout import Layout
 from txstore.errors import ReplicaStopped
 
-OPEN = (1 << 63) - 1
+_DDL = 0  # as the `table_id` of a spill, it marks a schema change
 GC_BATCH_SPILLS = 20  # spills, each with hundreds of keys
 
 _TABLES = """
@@ -38,6 +40,13 @@ WHERE end = ? ORDER BY txn, table_id"""
 _DELETE_SPILLS = """
 DELETE FROM engine_spills WHERE rowid IN (
     SELECT rowid FROM engine_spills WHERE txn IN (SELECT txn FROM engine_hidden WHERE end <= ?) LIMIT ?)"""
+
+
+class SpilledDdl(msgspec.Struct, array_like=True):
+    """Takes the place of a spill's keys. The `written` entries had later spills of rows, which are undone by now."""
+
+    tables: list[int]
+    written: list[int] = []
 
 
 def _has_tables(connection: SqliteConnection) -> bool:
@@ -61,40 +70,76 @@ def hidden_between(connection: SqliteConnection, table: int, after: int, until: 
 
 def spilled(connection: SqliteConnection) -> dict[bytes, SpillInfo]:
     found: dict[bytes, SpillInfo] = {}
-    for txn, table, count in connection.read(_OPEN_TABLES, (OPEN,)) if _has_tables(connection) else ():
+    for txn, table, count in connection.read(_OPEN_TABLES, (UNCOMMITTED,)) if _has_tables(connection) else ():
         found.setdefault(txn, SpillInfo(count)).tables.add(table)
+    for txn, each in found.items():
+        each.ddl.update(_ddl_of(connection, txn))
     return found
+
+
+def _ddl_of(connection: SqliteConnection, txn: bytes) -> dict[int, SpilledDdl]:
+    rows = connection.read("SELECT number, keys FROM engine_spills WHERE txn = ? AND table_id = ?", (txn, _DDL))
+    return {number: msgspec.msgpack.decode(record, type=SpilledDdl) for number, record in rows}
 
 
 def hide(
     connection: SqliteConnection, layout: Layout, txn: bytes, number: int, images: Sequence[Image], ts: int
 ) -> None:
     """Records a spill whose images were just installed."""
+    keys = [layout.key_of(image.row) for image in images if image.row is not None]
+    _record(connection, txn, number, layout.table.id, ts, keys, [layout.table.id])
+
+
+def hide_ddl(connection: SqliteConnection, txn: bytes, number: int, tables: list[int], ts: int) -> None:
+    """Records a schema change of these entries that was just applied."""
+    _record(connection, txn, number, _DDL, ts, SpilledDdl(tables), tables)
+
+
+def _record(
+    connection: SqliteConnection, txn: bytes, number: int, table: int, ts: int, keys: object, hidden: list[int]
+) -> None:
     if not _has_tables(connection):
         connection.execute(_TABLES)
-    keys = msgspec.msgpack.encode([layout.key_of(image.row) for image in images if image.row is not None])
-    connection.execute("INSERT OR IGNORE INTO engine_hidden VALUES (?, ?, ?, ?)", (layout.table.id, txn, ts, OPEN))
-    connection.execute("INSERT INTO engine_spills VALUES (?, ?, ?, ?, ?)", (txn, number, layout.table.id, ts, keys))
+    for each in hidden:
+        connection.execute("INSERT OR IGNORE INTO engine_hidden VALUES (?, ?, ?, ?)", (each, txn, ts, UNCOMMITTED))
+    row = (txn, number, table, ts, msgspec.msgpack.encode(keys))
+    connection.execute("INSERT INTO engine_spills VALUES (?, ?, ?, ?, ?)", row)
 
 
-def publish_spills(connection: SqliteConnection, txn: bytes, commit_ts: int) -> None:
-    connection.execute("UPDATE engine_hidden SET end = ? WHERE txn = ?", (commit_ts, txn))
+def publish_spills(connection: SqliteConnection, txn: bytes, commit_ts: int) -> list[int]:
+    """Returns the ids of the transaction's entries."""
+    sql = "UPDATE engine_hidden SET end = ? WHERE txn = ? RETURNING table_id"
+    return [table for (table,) in connection.execute(sql, (commit_ts, txn))]
 
 
-def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes, number: int) -> None:
-    """Raises ReplicaStopped unless the store has exactly the rows that the spill wrote."""
+def undo(connection: SqliteConnection, layouts: Mapping[int, Layout], txn: bytes, number: int) -> SpilledDdl:
+    """Returns the schema change that the caller must undo, which is empty for a spill of rows. Raises ReplicaStopped
+    unless the store has exactly the rows that the spill wrote."""
     sql = "DELETE FROM engine_spills WHERE txn = ? AND number = ? RETURNING table_id, ts, keys"
     found = list(connection.execute(sql, (txn, number)))
     if not found:
         raise ReplicaStopped(f"{txn.hex()} has no spill {number}")
     ((table, ts, keys),) = found
+    connection.execute("DELETE FROM engine_hidden WHERE txn = ? AND begin = ?", (txn, ts))
+    if table == _DDL:
+        return msgspec.msgpack.decode(keys, type=SpilledDdl)
     versions = [(*key, ts) for key in msgspec.msgpack.decode(keys)]
     before = connection.db.total_changes()
     connection.cursor.executemany(layouts[table].remove, versions)
     if connection.db.total_changes() - before != len(versions):
         raise ReplicaStopped(f"table {layouts[table].table.name} lacks rows of spill {number} of {txn.hex()}")
     _restore(connection, layouts[table], ts)
-    connection.execute("DELETE FROM engine_hidden WHERE table_id = ? AND begin = ?", (table, ts))
+    if connection.db.changes():
+        _mark_written(connection, txn, table)
+    return SpilledDdl([])
+
+
+def _mark_written(connection: SqliteConnection, txn: bytes, table: int) -> None:
+    """Restored rows have all columns that the transaction has added."""
+    for number, ddl in _ddl_of(connection, txn).items():
+        if table in ddl.tables and table not in ddl.written:
+            record = msgspec.msgpack.encode(SpilledDdl(ddl.tables, [*ddl.written, table]))
+            connection.execute("UPDATE engine_spills SET keys = ? WHERE txn = ? AND number = ?", (record, txn, number))
 
 
 def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:

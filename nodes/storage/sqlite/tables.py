@@ -10,6 +10,9 @@ are shorter, and SQLite supplies the column's default. So the cost does not depe
 TABLE would check every row on every replica's event loop. Existing columns keep their positions, so older plans and
 snapshots still work. A dropped table keeps its rows and history until the horizon has passed the drop.
 
+A spilled schema change (spills.py) is applied at the timestamp UNCOMMITTED, so no snapshot sees it. `publish` gives it
+its commit timestamp, and `undo` takes it back.
+
 *Invariants*: the cache reflects the last commit or the current local transaction. Each DDL statement has a higher
 version than the previous one. Only startup scans all tables.
 A replaced definition stays until the horizon has passed its end. A past catalog is returned completely, or refused.
@@ -19,7 +22,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import closing
 from itertools import accumulate
 from typing import NamedTuple
@@ -29,6 +32,7 @@ import msgspec
 from nodes.sql.schema import (
     CATALOG_TABLE,
     TABLE,
+    UNCOMMITTED,
     Change,
     CreateTable,
     Ddl,
@@ -244,18 +248,54 @@ class SqliteTables:
         return cached
 
     def _put(self, table: TableDef, cached: _Table | None, at: int) -> None:
-        execute, definition = self._connection.execute, msgspec.msgpack.encode(table)
+        if cached is not None:
+            _archive_definition(self._connection, cached.layout.table, at)
+            table = with_gaps_of(cached.layout.table, table)
+        self._connection.execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table.id, table.version, at))
+        versions = () if cached is None else cached.versions
+        self._store(table, cached, (*versions, (table.version, at)))
+
+    def _store(self, table: TableDef, cached: _Table | None, versions: tuple[tuple[int, int], ...]) -> None:
+        definition = msgspec.msgpack.encode(table)
         layout, is_materialized = layout_of(definition), cached is not None and cached.is_materialized
         if cached is not None and is_materialized and cached.layout.create != layout.create:
             self._rewrite(layout)
-        if cached is not None:
-            _archive_definition(self._connection, cached.layout.table, at)
-        execute(
-            "INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", (table.id, definition, int(is_materialized))
-        )
-        execute("INSERT INTO engine_versions VALUES (?, ?, ?)", (table.id, table.version, at))
-        versions = () if cached is None else cached.versions
-        self._change(table.id, _Table(layout, (*versions, (table.version, at)), 0, is_materialized))
+        row = (table.id, definition, int(is_materialized))
+        self._connection.execute("INSERT OR REPLACE INTO engine_tables VALUES (?, ?, 0, ?)", row)
+        self._change(table.id, _Table(layout, versions, 0, is_materialized))
+
+    def publish(self, tables: Iterable[int], at: int) -> None:
+        """Commits the spilled schema changes of these entries at the timestamp `at`."""
+        execute = self._connection.execute
+        for table in tables:
+            cached, row = self._tables[table], (at, table, UNCOMMITTED)
+            execute("UPDATE engine_versions SET since = ? WHERE table_id = ? AND since = ?", row)
+            execute("UPDATE engine_tables SET dropped = ? WHERE id = ? AND dropped = ?", row)
+            if _has_replaced(self._connection):
+                execute("UPDATE engine_replaced SET end = ? WHERE table_id = ? AND end = ?", row)
+            versions = tuple([(version, min(since, at)) for version, since in cached.versions])
+            self._change(table, _Table(cached.layout, versions, min(cached.dropped, at), cached.is_materialized))
+
+    def undo(self, tables: Iterable[int], written: Container[int]) -> None:
+        """Undoes the newest spilled schema change of these entries. Some have had rows `written` since then."""
+        for table in tables:
+            cached = self._tables[table]
+            if cached.dropped:
+                self._store(cached.layout.table, cached, cached.versions)
+            elif len(cached.versions) == 1:
+                self._forget(table)
+            else:
+                self._revert(cached, table in written)
+
+    def _revert(self, cached: _Table, is_written: bool) -> None:
+        execute, newer = self._connection.execute, cached.layout.table
+        sql = "DELETE FROM engine_replaced WHERE table_id = ? AND version = ? RETURNING definition"
+        ((definition,),) = execute(sql, (newer.id, cached.versions[-2][0]))
+        execute("DELETE FROM engine_versions WHERE table_id = ? AND version = ?", (newer.id, newer.version))
+        older = layout_of(definition).table
+        added = len(newer.columns) + len(newer.gaps) - len(older.columns) - len(older.gaps)
+        gaps = (*older.gaps, *[len(older.columns)] * (added if is_written else 0))
+        self._store(msgspec.structs.replace(older, gaps=gaps), cached, cached.versions[:-1])
 
     def _rewrite(self, layout: Layout) -> None:
         """Overwrites a table's definition, which must keep all existing columns (see the module docstring)."""
@@ -318,18 +358,26 @@ class SqliteTables:
         cached, removed = self._tables[table], 0
         if cached.is_materialized:
             removed = self._delete(cached.layout.clear, cached.layout.cleared_sizes, horizon, limit)
-            if removed >= limit:
-                return removed
+        if removed < limit:
+            self._forget(table)
+        return removed
+
+    def _forget(self, table: int) -> None:
+        cached = self._tables[table]
+        if cached.is_materialized:
             self._run(f"DROP TABLE {cached.layout.table.physical}")
             self._run(f"DROP TABLE {cached.layout.table.physical}__history")
         self._run("DELETE FROM engine_versions WHERE table_id = ?", (table,))
         self._run("DELETE FROM engine_tables WHERE id = ?", (table,))
         self._change(table, None)
-        return removed
 
     def _run(self, sql: str, params: tuple[int, ...] = ()) -> int:
         self._connection.execute(sql, params)
         return self._connection.db.changes()
+
+
+def with_gaps_of(older: TableDef | None, table: TableDef) -> TableDef:
+    return msgspec.structs.replace(table, gaps=older.gaps) if older is not None and older.gaps else table
 
 
 # -- replaced definitions, and the catalog as of a timestamp

@@ -11,11 +11,10 @@ from typing import Any
 
 import msgspec
 
-from nodes.sql.schema import ALL_CHANGES, CATALOG_TABLE, FIRST_ROWS, FeedScan, TableDef
+from nodes.sql.schema import ALL_CHANGES, CATALOG_TABLE, FIRST_ROWS, UNCOMMITTED, FeedScan, TableDef
 from nodes.sql.versions import RowConverter, definition_version
 from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.feed import ChangeScanner, size_of
-from nodes.storage.sqlite.layout import layout_of
 from nodes.storage.sqlite.spills import read_timestamp
 from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
 from txstore.errors import SnapshotTooOld
@@ -25,6 +24,8 @@ PAGE_ROWS, PAGE_BYTES = 20_000, 2 << 20  # measured: 0.7 s for these rows
 FIRST_PAGE_ROWS = 1_000  # the archiver gives a first page little time
 
 _SNAPSHOT = f"SELECT *, ?1, false FROM ({VERSIONS_AT}) WHERE ?2 = 0"
+_LAST_VERSION = """
+SELECT max(version), laid_out FROM engine_tables JOIN engine_versions ON table_id = id WHERE id = ? AND since < ?"""
 _CHANGED = """
 SELECT table_id, version, since, false FROM engine_versions WHERE since > ?2 AND since <= ?1
 UNION ALL SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id), dropped, true FROM engine_tables
@@ -83,11 +84,12 @@ def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _
 
 
 def _materialized(connection: SqliteConnection, id: int) -> TableDef | None:
-    """Returns the newest definition, which has the columns of all older ones, or None if the table has had no rows."""
-    found = list(connection.execute("SELECT definition, laid_out FROM engine_tables WHERE id = ?", (id,)))
-    if not found:
+    """Returns the last committed definition, which has the columns of all older ones, or None if the table has had no
+    rows."""
+    ((version, is_materialized),) = connection.execute(_LAST_VERSION, (id, UNCOMMITTED))
+    if version is None:
         raise SnapshotTooOld(f"the table with the id {id} is not kept")
-    return layout_of(found[0][0]).table if found[0][1] else None
+    return read_definition(connection, (id, version)) if is_materialized else None
 
 
 def _feed_scan(table: TableDef, start: _Cursor, part: int) -> FeedScan:

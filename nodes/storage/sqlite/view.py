@@ -35,7 +35,7 @@ from nodes.storage.sqlite.engine import check_counts, read_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.images import PreUpdate, net_images, set_old_bytes, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
-from nodes.storage.sqlite.tables import catalog_at, connection_with_empty
+from nodes.storage.sqlite.tables import catalog_at, connection_with_empty, with_gaps_of
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
@@ -51,7 +51,6 @@ class StoreView:
     def __init__(self, path: Path) -> None:
         self.path: Path | None = path
         self._connection = open_attached(path)
-        self._layouts: dict[tuple[int, int], Layout] = {}  # by table and version
         self._fetched: dict[int, Layout] = {}  # the tables that this evaluation has in memory
         self._changes: list[PreUpdate] = []
         self._entries: dict[tuple[int, int], TableDef] = {}  # by id and version
@@ -150,11 +149,11 @@ class StoreView:
         return ShardRows(rows, count)
 
     def _fetch_for(self, fragment: Fragment) -> None:
-        for table, version in fragment.tables:
+        for table, _ in fragment.tables:
             if not self._is_materialized(table):
-                self._create_overlay(self._layout(table, version))  # the table has no rows yet
+                self._create_overlay(self._layout(table))  # the table has no rows yet
             elif fragment.writes or table in self._fetched:
-                self._fetch(self._layout(table, version), fragment)
+                self._fetch(self._layout(table), fragment)
 
     def _search(self, fragment: Fragment) -> list[list[Any]] | None:
         """Runs a SELECT on a view of its changed table, so that a LIMIT ends it early. Returns None for any other
@@ -236,7 +235,7 @@ class StoreView:
     def _stage(self, staged: Sequence[Image]) -> None:
         """Restores the rows that an earlier evaluation of the same transaction wrote."""
         for table in dict.fromkeys(image.table for image in staged):
-            self._create_overlay(self._newest_layout(table))
+            self._create_overlay(self._layout(table))
         for image in staged:
             if image.old_key is not None:
                 self._mark_fetched(self._fetched[image.table].table, image.old_key)
@@ -300,13 +299,13 @@ class StoreView:
     def _validate_ddl(self, ddl: Ddl) -> None:
         """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
         for table in as_change(ddl).put:
-            connection_with_empty(Layout(table))
-            if self._is_materialized(table.id):
-                self._check_grown_rows(table)
+            old = self._layout(table.id).table if self._is_materialized(table.id) else None
+            connection_with_empty(Layout(with_gaps_of(old, table)))
+            if old is not None:
+                self._check_grown_rows(old, table)
 
-    def _check_grown_rows(self, table: TableDef) -> None:
+    def _check_grown_rows(self, old: TableDef, table: TableDef) -> None:
         """Raises TooLarge if the defaults of new columns make a stored row too big."""
-        old = self._newest_layout(table.id).table
         added = [each.missing_value for each in table.columns[len(old.columns) :] if each.missing_value is not None]
         if added:
             wide = f"SELECT * FROM store.{old.physical} WHERE {sizes.bytes_sql(old.columns)} > {sizes.SAFE_BYTES}"
@@ -314,18 +313,12 @@ class StoreView:
                 for row in rows:
                     sizes.check_row([*row[1:], *added])
 
-    def _layout(self, table: int, version: int) -> Layout:
-        cached = self._layouts.get((table, version))
-        return cached or self._newest_layout(table)
-
-    def _newest_layout(self, table: int) -> Layout:
+    def _layout(self, table: int) -> Layout:
         ((definition,),) = self._connection.execute("SELECT definition FROM engine_tables WHERE id = ?", (table,))
-        layout = layout_of(definition)
-        self._layouts[table, layout.table.version] = layout
-        return layout
+        return layout_of(definition)
 
     def _describe(self, error: Exception, fragment: Fragment) -> ErrorInfo:
-        layouts = [self._layout(table, version) for table, version in fragment.tables]
+        layouts = [self._layout(table) for table, _ in fragment.tables]
         return describe(error, {layout.table.physical: layout for layout in layouts}, fragment.statement)
 
     def _roll_back(self) -> None:

@@ -10,7 +10,7 @@ from sys import getsizeof
 from typing import NamedTuple
 
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
-from txstore.protocol.classifier import DDL, READ, UTILITY, classify, destructive_action, locks_rows
+from txstore.protocol.classifier import DDL, READ, UTILITY, classify, locks_rows
 from txstore.protocol.lexer import Token, is_long_string, name, split_statements, tokenize
 from txstore.server.pgwire.errors import sql_error
 
@@ -56,7 +56,6 @@ class SqlCommand(NamedTuple):
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
     reads_settings: bool = False
-    destructive_ddl: str = ""  # names the part of a schema change that removes or replaces something
     is_concurrent: bool = False  # it creates or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
 
@@ -154,26 +153,10 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     if found.count > MAX_PARAMETERS:
         raise sql_error("42P02", f"there is no parameter ${found.count}")
     if kind == DDL:
-        is_concurrent = ("index", "concurrently") in pairwise(keywords[:4])
-        found = found._replace(destructive_ddl=destructive_action(keywords, tag), is_concurrent=is_concurrent)
+        found = found._replace(is_concurrent=("index", "concurrently") in pairwise(keywords[:4]))
     elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
         found = found._replace(locks_rows=True)
     return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found
-
-
-def new_defaults(command: SqlCommand) -> list[tuple[str, str]]:
-    """Returns the table and the column of each SET DEFAULT in a schema change."""
-    if command.tag not in ("ALTER TABLE", "ALTER VIEW"):
-        return []
-    tokens, found = TokenStream(command._replace(tokens=tuple(tokenize(command.sql)[2:]))), list[tuple[str, str]]()
-    tokens.take("if exists")
-    table = tokens.table()
-    while tokens.peek():
-        if not tokens.take("alter column", "alter"):
-            tokens.next()
-        elif (column := tokens.next()) and tokens.take("set default"):
-            found.append((table, name(column)))
-    return found
 
 
 def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:

@@ -28,7 +28,7 @@ def cancelled(reason: str = "user request") -> errors.BadRequest:
     return sql_error(QUERY_CANCELED, f"canceling statement due to {reason}")
 
 
-def error_fields(error: errors.StoreError, is_partly_committed: bool) -> dict[str, str]:
+def error_fields(error: errors.StoreError) -> dict[str, str]:
     """Maps the letters of PostgreSQL's fields to their texts."""
     info = error.info
     sqlstate = info.sqlstate or ("42704" if isinstance(error, errors.NotFound) else "XX000")
@@ -41,8 +41,6 @@ def error_fields(error: errors.StoreError, is_partly_committed: bool) -> dict[st
             fields["H"] = "Send it again under the same idempotency key."
     elif sqlstate == QUERY_CANCELED or (info.conflict is not None and info.conflict.cause == errors.LOCK_TIMED_OUT):
         fields["C"] = QUERY_CANCELED
-    elif _may_retry(error) and is_partly_committed:
-        fields |= {"C": "40000", "H": "A schema change has committed the earlier part of the transaction."}
     elif _may_retry(error):
         advice = info.conflict.help if info.conflict else ""
         fields["M"] = info.message.removesuffix(f": {advice}")

@@ -98,7 +98,7 @@ class ProtocolHandler:
         except StoreError as error:
             if error.info.outcome == DID_NOT_HAPPEN:
                 self._channel.check_termination()
-            fields = error_fields(error, self._session.transactions.is_partly_committed)
+            fields = error_fields(error)
             self._channel.send(messages.error_response(fields, encoding=self._session.settings.encoding))
             self._undescribed = None
             await self._session.transactions.fail()
@@ -150,12 +150,13 @@ class ProtocolHandler:
                 session.start_timeouts()
             if at == tail and self._can_batch(parsed[at:]):
                 session.check_not_failed(command)
-                for rows in await session.transactions.run_batch(parsed[at:], is_autocommit=True):
+                for rows in await session.transactions.run_batch(parsed[at:]):
                     self._complete(rows, await self._send_rows(rows))
                 return
-            if len(parsed) > 1 and command.tag == "VACUUM":
+            if len(parsed) > 1 and (command.tag == "VACUUM" or command.is_concurrent):
                 session.check_not_failed(command)
-                raise sql_error("25001", "VACUUM cannot run inside a transaction block")
+                name = f"{command.tag} CONCURRENTLY" if command.is_concurrent else command.tag
+                raise sql_error("25001", f"{name} cannot run inside a transaction block")
             if command.placeholders:
                 raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
             is_autocommit = at == len(parsed) - 1 and not (command.kind == WRITE and self._may_fail_encoding(command))
@@ -178,14 +179,12 @@ class ProtocolHandler:
 
     def _can_batch(self, parsed: Sequence[SqlCommand]) -> bool:
         """Returns whether these last statements of a query can be one request. It takes locks, so
-        reads take part only if an idempotency key requires that."""
+        reads and schema changes take part only if an idempotency key requires that."""
         kinds = {each.kind for each in parsed}
-        has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
-        is_one_shot = (kinds == {WRITE} or has_idempotency_key) and not self._session.transactions.has_begun
-        is_one_shot = (
-            is_one_shot and len(parsed) <= MAX_BATCH_STATEMENTS and not any(map(self._may_fail_encoding, parsed))
-        )
-        return len(parsed) > 1 and (kinds == {DDL} or is_one_shot)
+        has_idempotency_key = kinds != {READ} and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
+        if len(parsed) == 1 or self._session.transactions.has_begun or not (kinds == {WRITE} or has_idempotency_key):
+            return False
+        return len(parsed) <= MAX_BATCH_STATEMENTS and not any(map(self._may_fail_encoding, parsed))
 
     def _may_fail_encoding(self, command: SqlCommand) -> bool:
         """Returns whether the client's encoding can make the command fail after it has run."""
@@ -400,7 +399,7 @@ def _start_of_tail(parsed: Sequence[SqlCommand]) -> int:
 def _is_undone_by_rollback(command: SqlCommand) -> bool:
     if command.kind == UTILITY:
         return command.tag in ("SET", "RESET", "SHOW", "NOTIFY")
-    return command.kind != DDL and not (command.tokens and _NONTRANSACTIONAL_CALL.search(command.sql))
+    return not command.is_concurrent and not (command.tokens and _NONTRANSACTIONAL_CALL.search(command.sql))
 
 
 def _may_look_ahead(portal: Portal) -> bool:

@@ -130,7 +130,7 @@ class AutoRetry:
         try:
             await attempt()
         except StoreError as error:
-            sqlstate = error_fields(error, False)["C"]
+            sqlstate = error_fields(error)["C"]
             may_recur = self._transactions.locks.outlast_transaction  # only the client can end a deadlock over those
             is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)
             if is_conflict and self._transactions.begun_count > txn_count and self._rewind():

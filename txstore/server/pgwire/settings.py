@@ -20,7 +20,7 @@ MAX_DURATION_MS = 2**31 - 1
 OUTCOME_MARGIN_MS = 2_000  # after its timeout, a statement has at least this long to learn whether it has happened
 MAX_CHARACTERS = 200
 AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
-LAST_TRANSACTION, COMMITS_BEFORE_DDL = "txstore.last_transaction", "txstore.commit_before_ddl"
+LAST_TRANSACTION = "txstore.last_transaction"
 SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
 ISOLATION, DEFAULT_ISOLATION = "transaction_isolation", "default_transaction_isolation"
@@ -152,7 +152,6 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     SHARD: ("", str),
     STALENESS: ("0", lambda text: str(min(_milliseconds(text), MAX_STALENESS_MS))),
     IDEMPOTENCY_KEY: ("", arguments.key),
-    COMMITS_BEFORE_DDL: ("off", _boolean),
 }
 _DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import Execute, Refused, StepResponse
-from nodes.sql.schema import Ddl, Image, ShardRows
+from nodes.sql.schema import Change, Ddl, Image, ShardRows
 
 LOCKING, TIMESTAMPING, APPENDED, CONFIRMING, ABORTING, DONE, IDLE, EVALUATING, SPILLING = range(9)
 STATE_NAMES = (
@@ -49,10 +49,11 @@ TRANSITIONS: dict[int, tuple[int, ...]] = {
 
 
 class WriteSet(NamedTuple):
-    """After a step, a transaction's changes are its first `spills` in the store, and then `images`."""
+    """After a step, a transaction's changes are its first `spills` in the store, then `images`, and then `ddl`."""
 
     spills: int
     images: Sequence[Image]
+    ddl: Change | None = None
 
 
 NO_WRITE_SETS: dict[int, WriteSet] = {}  # all one-shot transactions share this empty `write_sets`

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from nodes.core import limits
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import GATEWAY, Host
-from nodes.core.locks import LockTable, Resource, X
+from nodes.core.locks import IS, LockTable, Resource, X
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn import trace_events
 from nodes.core.txn.entries import AbortTxn, CommitTxn, EndTxn, OutcomeRecord, PrepareTxn, UnprepareTxn, encode
@@ -167,9 +167,10 @@ class Participant:
             self.fail_statement(active, Refused(active.txn, self.host.group, STALE, version=version))
         else:
             held = self.locks.held_by(active.txn)
-            self.acquire(
-                active, lock_planning.locks_to_acquire(held, lock_planning.planned_locks(active.fragments, held))
-            )
+            planned = lock_planning.planned_locks(active.fragments, held)
+            if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
+                planned.setdefault((stale[0], b""), IS)  # even SKIP LOCKED waits for an uncommitted schema change
+            self.acquire(active, lock_planning.locks_to_acquire(held, planned))
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
@@ -777,7 +778,8 @@ class StepRunner:
     # -- the end of a step
 
     def done(self, active: ActiveTxn) -> None:
-        active.write_sets[active.step] = WriteSet(self._participant.state.spills_of(active.txn), active.images)
+        spills, ddl = self._participant.state.spills_of(active.txn), lock_planning.ddl_to_spill(active.fragments)
+        active.write_sets[active.step] = WriteSet(spills, active.images, ddl)
         response = StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows)
         response.is_prepared = active.prepares
         self._end_step(active, response)

@@ -12,7 +12,18 @@ from nodes.core.txn.entries import PrepareTxn
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, SKIP_LOCKED, Fragment, Image, IndexDef, Lock, TableDef
+from nodes.sql.schema import (
+    CATALOG_TABLE,
+    SKIP_LOCKED,
+    UNCOMMITTED,
+    Change,
+    Fragment,
+    Image,
+    IndexDef,
+    Lock,
+    TableDef,
+    as_change,
+)
 from nodes.sql.time_budget import BudgetExceeded
 
 MAX_LOCKS = 4_096  # limits a transaction's locks in one table on one shard
@@ -75,19 +86,28 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
             current = engine.table(table)
             if current is None or current.version != version:
                 return table, 0 if current is None else current.version
+        if fragment.spills_ddl:  # its versions are reserved
+            continue
         if _is_stale_ddl(engine, fragment):
             return CATALOG_TABLE, engine.catalog_version
         active.ddl = fragment.ddl or active.ddl
     return None
 
 
+def ddl_to_spill(fragments: Sequence[Fragment]) -> Change | None:
+    ddl = fragments[0].ddl if fragments and fragments[0].spills_ddl else None
+    return None if ddl is None else as_change(ddl)
+
+
 def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
     """Returns whether another schema change has already changed an entry of this one, or taken one of its new ids.
-    Versions only grow, so this needs no lock. Its locks would hit the users of a table that it will not change."""
+    Committed versions only grow, so this needs no lock. Its locks would hit the users of a table that it will not
+    change."""
     if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0:
         return False
     planned = dict(fragments[0].tables)
-    entries = [engine.table(lock.table) for lock in fragments[0].locks]
+    ids = as_change(fragments[0].ddl).ids
+    entries = [engine.table(id) for id in ids if id not in planned or engine.defined_at(id) != UNCOMMITTED]
     return any(entry is not None and entry.version > planned.get(entry.id, 0) for entry in entries)
 
 

@@ -5,6 +5,9 @@ the log as `Spill` entries. The store installs them at once, and hides them from
 undoes the newest spill, after a rollback to a savepoint or an abort. A transaction has one such entry in flight at a
 time, so other transactions get their turns in between.
 
+A schema change within a transaction is always spilled, after the images of its tables (decision 018). So all images in
+memory fit the store's definitions, and each spill is undone under the definition with which it was installed.
+
 *Invariants*: a table with spills stays locked until they are committed or undone, also under a new leader. A step runs,
 and a transaction prepares, only when the store has exactly the spills of the step that it keeps. A spill's timestamp is
 drawn under the table's lock and before the prepare, so it is above all earlier versions and below the commit's.
@@ -24,12 +27,14 @@ from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Resource, X
 from nodes.core.txn.entries import Spill, UndoSpill, encode
 from nodes.core.txn.participant.active_txn import IDLE, SPILLING, ActiveTxn, LockList, WriteSet
 from nodes.core.txn.participant.state import ShardState
-from nodes.sql.schema import Image
+from nodes.sql.schema import Change, Image
 from txstore.errors import ErrorInfo
 
 MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
 SPILL_ROWS = 250  # limits one entry
 ROW_BYTES = 1 << 10  # in both limits, wide rows count as one row for this many bytes
+
+Batch = list[Image] | Change
 
 
 class _SpillJob:
@@ -38,7 +43,7 @@ class _SpillJob:
 
     __slots__ = ("target_count", "base_count", "batches", "callback")
 
-    def __init__(self, base_count: int, batches: Sequence[list[Image]], callback: Callable[[], None] | None) -> None:
+    def __init__(self, base_count: int, batches: Sequence[Batch], callback: Callable[[], None] | None) -> None:
         self.base_count, self.batches, self.callback = base_count, deque(batches), callback
         self.target_count = 0
 
@@ -86,7 +91,8 @@ class Spiller:
     def prepare_step(self, active: ActiveTxn, base_step: int, callback: Callable[[], None]) -> None:
         """Brings the store to the state of the step `base_step`, spills what is due, and calls `callback`."""
         spills = active.write_sets[base_step].spills if base_step else 0
-        batches = self._take_batches(active)
+        ddl = active.write_sets[base_step].ddl if base_step else None
+        batches = self._take_batches(active, SPILL_ROWS) if ddl is None else [*self._take_batches(active, 0), ddl]
         if not batches and spills == self._state.spills_of(active.txn):
             callback()
             return
@@ -100,13 +106,14 @@ class Spiller:
         active.transition(SPILLING)
         self._start(active.txn, _SpillJob(spills, batches, ready))
 
-    def _take_batches(self, active: ActiveTxn) -> list[list[Image]]:
-        """Takes the images of the tables that the transaction has locked out of `active.staged`, if they are many."""
-        if _weight(active.staged) <= SPILL_ROWS:
+    def _take_batches(self, active: ActiveTxn, kept_rows: int) -> list[Batch]:
+        """Takes the images of the tables that the transaction has locked out of `active.staged`, if they exceed
+        `kept_rows`."""
+        if _weight(active.staged) <= kept_rows:
             return []
         held = self._locks.held_by(active.txn)
         due = [image for image in active.staged if _holds_exclusive(held, image.table)]
-        if _weight(due) <= SPILL_ROWS:
+        if _weight(due) <= kept_rows:
             return []
         active.staged = [image for image in active.staged if not _holds_exclusive(held, image.table)]
         return [batch for rows in _by_table(due).values() for batch in _batches(_in_order(self._state.engine, rows))]
@@ -130,9 +137,11 @@ class Spiller:
     # -- entries
 
     def resume(self) -> None:
-        """Continues the jobs whose entries are applied. An ended transaction waits for `tick`, unless it is done."""
+        """Continues the jobs whose entries are applied. An ended transaction waits for `tick` to undo rows."""
         for txn, job in list(self._jobs.items()):
-            if self._state.spills_of(txn) == job.target_count and (job.callback is not None or not job.target_count):
+            count = self._state.spills_of(txn)
+            is_cheap = not count or count in self._state.spilled[txn].ddl
+            if count == job.target_count and (job.callback is not None or is_cheap):
                 self._advance(txn, job)
 
     def tick(self) -> None:
@@ -161,9 +170,10 @@ class Spiller:
             else:
                 job.callback()
 
-    def _spill(self, txn: bytes, number: int, images: list[Image], ts: int) -> None:
+    def _spill(self, txn: bytes, number: int, batch: Batch, ts: int) -> None:
         if txn in self._jobs:  # otherwise this leadership is over
-            self._host.propose(encode(Spill(txn, number, ts, images)))
+            entry = Spill(txn, number, ts, [], batch) if isinstance(batch, Change) else Spill(txn, number, ts, batch)
+            self._host.propose(encode(entry))
 
 
 def _holds_exclusive(held: Mapping[Resource, int], table: int) -> bool:

@@ -14,7 +14,7 @@ While the store is blocked (`StoreBlocked`), applied entries stay in memory and 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 import msgspec
@@ -214,7 +214,7 @@ class ShardState:
         if entry.commit:
             self._write_buffer.change(prepared.ddl, prepared.images, prepared.locks, entry.commit_ts)
             if (spilled := self.spilled.pop(entry.txn, None)) is not None:
-                self._write_buffer.published[entry.txn] = entry.commit_ts
+                self._write_buffer.publish(entry, bool(spilled.ddl))
                 for table in sorted(spilled.tables):
                     self.watches.record(table, entry.commit_ts)
             if prepared.ddl is not None:
@@ -253,8 +253,12 @@ class ShardState:
             raise ReplicaStopped(f"{self.group}: spill {entry.number} of {entry.txn.hex()} is not its next one")
         spilled = self.spilled.setdefault(entry.txn, SpillInfo(0))
         spilled.count += 1
-        spilled.tables.add(entry.images[0].table)
-        self._write_buffer.spill(entry, spilled.tables)
+        if entry.ddl is None:
+            spilled.tables.add(entry.images[0].table)
+        else:
+            spilled.tables.update(entry.ddl.ids)
+            spilled.ddl.add(entry.number)
+        self._write_buffer.spill(entry, spilled)
 
     def _on_undo_spill(self, entry: UndoSpill) -> None:
         spilled = self.spilled.get(entry.txn)
@@ -263,7 +267,8 @@ class ShardState:
         spilled.count -= 1
         if not spilled.count:
             del self.spilled[entry.txn]
-        self._write_buffer.spill(entry, spilled.tables)
+        self._write_buffer.spill(entry, spilled)
+        spilled.ddl.discard(entry.number)
 
     def _on_advance_watermarks(self, entry: AdvanceWatermarks) -> None:
         watermarks = self.watermarks
@@ -296,25 +301,23 @@ class WriteBuffer:
     the same is true for a read of key ranges that are not among the `ancestors` either.
 
     `prepared` and `outcomes` hold encoded records. `ended` lists the ids whose stored prepare must be deleted.
-    `published` has the commit timestamps of transactions with spills.
     """
 
     __slots__ = (
         "_changes", "_images", "advances_watermarks", "ancestors", "ended", "has_ddl", "members", "outcomes",
-        "prepared", "published", "rows",
+        "prepared", "rows",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.prepared: dict[bytes, bytes] = {}
         self.ended: list[bytes] = []
         self.outcomes: dict[bytes, tuple[bytes, bool]] = {}  # id -> (record, whether this shard is the commit group)
-        self.published: dict[bytes, int] = {}
         self.members: Configuration | None = None
         self.rows: set[Resource] = set()
         self.ancestors: set[Resource] = set()  # the tables and key prefixes above `rows`
         self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
         self.advances_watermarks = False
-        self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill] = []
+        self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
         self._images = 0
 
     def change(
@@ -328,11 +331,17 @@ class WriteBuffer:
                 (self.ancestors if mode == IX else self.rows).add((table, key))
         self.has_ddl |= ddl is not None
 
-    def spill(self, entry: Spill | UndoSpill, tables: Iterable[int]) -> None:
-        """Adds an entry that changes one of these tables. It fills the buffer, because many more will follow."""
+    def spill(self, entry: Spill | UndoSpill, spilled: SpillInfo) -> None:
+        """Adds an entry of a transaction with these spills. It fills the buffer, because many more will follow."""
         self._changes.append(entry)
         self._images += MAX_IMAGES
-        self.rows.update([(table, b"") for table in tables])
+        self.rows.update([(table, b"") for table in spilled.tables])
+        self.has_ddl |= entry.number in spilled.ddl
+
+    def publish(self, entry: EndTxn, has_ddl: bool) -> None:
+        """Adds the commit of a transaction's spills."""
+        self._changes.append(entry)
+        self.has_ddl |= has_ddl
 
     @property
     def is_full(self) -> bool:
@@ -364,14 +373,16 @@ class WriteBuffer:
         engine.drop_prepared(self.ended)
         engine.put_prepared(self.prepared.items())
         for change in self._changes:
-            if isinstance(change, Spill):
+            if isinstance(change, EndTxn):
+                engine.publish_spills(change.txn, change.commit_ts)
+            elif isinstance(change, Spill) and change.ddl is not None:
+                engine.spill_ddl(change.txn, change.number, change.ddl, change.ts)
+            elif isinstance(change, Spill):
                 engine.spill(change.txn, change.number, change.images, change.ts)
             elif isinstance(change, UndoSpill):
                 engine.undo_spill(change.txn, change.number)
             else:
                 _commit(engine, *change)
-        for txn, commit_ts in self.published.items():
-            engine.publish_spills(txn, commit_ts)
         for is_commit_group in (False, True):
             records = [(txn, record) for txn, (record, is_own) in self.outcomes.items() if is_own == is_commit_group]
             engine.put_outcomes(records, is_commit_group)

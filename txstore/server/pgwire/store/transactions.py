@@ -7,9 +7,10 @@
 | in any other block               | part of an interactive transaction, which begins with it |
 
 Under READ COMMITTED, each plain query reads a snapshot of its own, in both kinds of block.
-DDL and queries of the system catalogs are always requests of their own. A snapshot includes the catalogs.
+Queries of the system catalogs are requests of their own, unless the block has changed the schema. A snapshot includes
+the catalogs.
 
-*Invariant*: no write is committed before the end of its block, unless `txstore.commit_before_ddl` allows it.
+*Invariant*: no write is committed before the end of its block.
 """
 
 import asyncio
@@ -28,7 +29,7 @@ from txstore.errors import BadRequest, Forbidden, ResultsLost, StoreError, TooLa
 from txstore.protocol.classifier import DDL, READ, WRITE
 from txstore.protocol.requests import PageRequest, Reply, Request, Result, Statement
 from txstore.server.pgwire import settings as guc
-from txstore.server.pgwire.commands import SqlCommand, new_defaults, split
+from txstore.server.pgwire.commands import SqlCommand, split
 from txstore.server.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from txstore.server.pgwire.settings import SavedSettings, SessionSettings
 from txstore.server.pgwire.store import object_ids, result_sets
@@ -43,7 +44,6 @@ LOCK_WAIT_GRACE_MS = 200
 ROLLBACK_TIMEOUT_S = 2.0  # after that, the node's idle timeout ends the transaction
 _COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
 (_ANY_READ,) = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")
-(_HAS_DEFAULT,) = split("SELECT bool_or(atthasdef) FROM pg_attribute WHERE attrelid = to_regclass($1) AND attname = $2")
 Params = Sequence[str | None]
 Warn = Callable[[str, str, str], None]
 
@@ -88,9 +88,7 @@ class TransactionBlock:
     has_mode: bool = False  # the client has chosen `is_read_only`
     inherited_mode: bool | None = None  # the `is_read_only` with which AND CHAIN has begun it
     is_failed: bool = False
-    has_written: bool = False
     has_changed_schema: bool = False
-    has_lost_locks: bool = False  # a schema change has ended the transaction of its earlier reads
     snapshot: int = 0
     object_ids: str = ""  # their checksum, once a query of the snapshot's catalogs has used some
     commit_ts: int = 0
@@ -120,7 +118,6 @@ class TransactionManager:
         warn: Warn,
     ) -> None:
         self.block: TransactionBlock | None = None
-        self.is_partly_committed = False  # DDL has done that to the current block, or to the one that has just ended
         self.client, self.locks, self.warn = client, locks, warn
         self.interrupts = Interrupts(client, settings)
         self.begun_count = 0  # of interactive transactions
@@ -134,32 +131,42 @@ class TransactionManager:
         """Returns the result's columns and the `description`, without running the statement."""
         statement = Statement(command.sql, is_described=True, times=self._settings.times)
         statement.is_qualified = self._settings.hides_public
-        result: Result = (await self._submit(self._read_request([statement]), [command])).results[0]
+        result = await self._look_up(command, statement)
         if command.literals and result.description is not None:
             del result.description.parameters[command.count :]
         return result
 
     async def evaluate(self, command: SqlCommand, params: Params) -> str | None:
-        """Returns the only value of a SELECT, which it runs without locks."""
-        request = self._read_request([self._statement(command, params)])
-        value: str | None = (await self._submit(request, [command])).results[0].rows[0][0]
+        """Returns the only value of a SELECT, which takes no locks unless the block has changed the schema."""
+        value: str | None = (await self._look_up(command, self._statement(command, params))).rows[0][0]
         return value
+
+    async def _look_up(self, command: SqlCommand, statement: Statement) -> Result:
+        """Only the transaction itself sees its schema changes."""
+        if (block := self.block) is not None and block.has_changed_schema and not block.is_failed:
+            return await self._run_in_transaction(block, command._replace(kind=READ), statement)
+        result: Result = (await self._submit(self._read_request([statement]), [command])).results[0]
+        return result
 
     async def run(self, command: SqlCommand, params: Params, is_autocommit: bool) -> ResultSet:
         """`is_autocommit` is as in `Portal`."""
         self._user.check_memory_limit()
-        if command.kind == DDL:
-            return (await self.run_batch([command], is_autocommit))[0]
-        if command.kind == WRITE:
+        if command.kind != READ:
             self.check_writable(command)
         block = None if is_autocommit and not self.has_begun else self.current_block()
-        statement = self._statement(command, params)
         if block is not None:
             block.has_queried = True
-        if command.may_read_catalogs and (described := await self.describe(command)).description.reads_catalogs:
+        if command.kind == DDL:
+            return await self._change_schema(block, command)
+        statement = self._statement(command, params)
+        is_committed_schema = block is None or not block.has_changed_schema
+        if (
+            command.may_read_catalogs
+            and is_committed_schema
+            and (described := await self.describe(command)).description.reads_catalogs
+        ):
             return self._rows_of(command, await self._read_catalogs(block, command, statement, described))
         if block is not None and not block.is_read_only:
-            block.has_written |= command.kind == WRITE
             self.write_count += command.kind == WRITE
             fetch = partial(self._run_in_transaction, block, command)
         else:
@@ -172,6 +179,16 @@ class TransactionManager:
         if command.kind == READ:  # a write may have committed already
             rows.between_batches = self.interrupts.check_for_interrupts
         return rows
+
+    async def _change_schema(self, block: TransactionBlock | None, command: SqlCommand) -> ResultSet:
+        if command.is_concurrent and self.has_begun:
+            raise sql_error("25001", f"{command.tag} CONCURRENTLY cannot run inside a transaction block")
+        if block is None or command.is_concurrent:
+            return (await self.run_batch([command]))[0]
+        block.has_changed_schema = True
+        self.write_count += 1
+        with self._settings.without_default_timeout():
+            return self._rows_of(command, await self._run_in_transaction(block, command, self._statement(command, ())))
 
     async def run_advisory(self, call: AdvisoryCall, params: Params) -> ResultSet:
         self.require_writer()
@@ -249,11 +266,9 @@ class TransactionManager:
             await self._run_one_shot(block, _ANY_READ, self._statement(_ANY_READ, ()))
         return block.snapshot
 
-    async def run_batch(self, commands: Sequence[SqlCommand], is_autocommit: bool) -> list[ResultSet]:
+    async def run_batch(self, commands: Sequence[SqlCommand]) -> list[ResultSet]:
         """Runs statements without parameters as one request."""
         self.check_writable(commands[0])
-        if commands[0].kind == DDL and (self.has_begun or not is_autocommit):
-            await self._prepare_for_ddl(self.current_block(), commands)
         with self._settings.without_default_timeout() if commands[0].kind == DDL else nullcontext():
             request = Request([self._statement(each, ()) for each in commands], self._settings.timeout_ms)
             results = await self._write(request, commands)
@@ -281,7 +296,7 @@ class TransactionManager:
         """Returns whether BEGIN or an earlier statement binds the next one to the block."""
         if (block := self.block) is None:
             return False
-        has_run = block.txn or block.snapshot or block.abort_reason or block.has_lost_locks or block.notify_actions
+        has_run = block.txn or block.snapshot or block.abort_reason or block.notify_actions
         return block.is_explicit or block.has_mode or bool(has_run)
 
     async def _run_one_shot(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> Result:
@@ -330,13 +345,9 @@ class TransactionManager:
 
     async def _run_in_transaction(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> Result:
         self.require_writer()  # the user may have lost that right since BEGIN
-        if block.has_lost_locks and command.kind == WRITE:
-            self._require_commit_before_ddl(
-                "a write cannot follow a schema change that has released the locks of earlier reads"
-            )
-        if command.kind == WRITE:
+        if command.kind != READ:
             self.locks.keep_for_transaction()
-        if self._settings[guc.IDEMPOTENCY_KEY] and command.kind == WRITE:
+        if self._settings[guc.IDEMPOTENCY_KEY] and command.kind != READ:
             hint = "Send its statements in one query without parameters, or one statement without RETURNING."
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
         step = self._shielded_step if block.savepoints else self._step
@@ -405,45 +416,12 @@ class TransactionManager:
         if self.block.is_read_only if self.block and self.has_begun else self._is_read_only():
             raise sql_error("25006", f"cannot execute {command.tag.removesuffix(' 0')} in a read-only transaction")
 
-    async def _prepare_for_ddl(self, block: TransactionBlock, commands: Sequence[SqlCommand]) -> None:
-        """A schema change is a transaction of its own, and would wait for the locks of the session's open one."""
-        if self.has_begun and (tags := [each.tag for each in commands if each.is_concurrent]):
-            self._require_commit_before_ddl(f"{tags[0]} CONCURRENTLY cannot run inside a transaction block")
-        if block.has_written or block.savepoints:
-            self._require_commit_before_ddl("a schema change cannot follow a write or a savepoint in its transaction")
-        if self._settings[guc.COMMITS_BEFORE_DDL] == "off" and (destructive := await self._destructive_part(commands)):
-            message = f"{destructive} cannot run inside a transaction block, because a rollback could not undo it"
-            self._require_commit_before_ddl(message, "Send it alone and without BEGIN")
-        block.has_lost_locks |= block.txn is not None
-        await self._commit(block)
-        self.is_partly_committed = True
-        if block.is_explicit and not block.has_changed_schema:
-            self.warn("NOTICE", "00000", "a schema change commits at once, and ROLLBACK does not undo it")
-        block.has_changed_schema, block.has_written = True, False
-        for each in block.savepoints:
-            each.number = -1
-
-    async def _destructive_part(self, commands: Sequence[SqlCommand]) -> str:
-        """A column's first default replaces nothing, and a dump sets one for each serial column."""
-        for command in commands:
-            if command.destructive_ddl:
-                return command.destructive_ddl
-            for column in new_defaults(command):
-                if await self.evaluate(_HAS_DEFAULT, column) == "t":
-                    return f"{command.tag} ... SET DEFAULT of a column that has a default"
-        return ""
-
-    def _require_commit_before_ddl(self, message: str, advice: str = "Commit first") -> None:
-        if self._settings[guc.COMMITS_BEFORE_DDL] == "off":
-            raise sql_error("25001", message, f"{advice}, or SET {guc.COMMITS_BEFORE_DDL} = on.")
-
     # -- blocks
 
     def current_block(self) -> TransactionBlock:
         """Returns the block, which it opens if necessary."""
         if self.block is None:
             self.block = TransactionBlock(self._settings.saved(), self._is_read_only(), self.isolation)
-            self.is_partly_committed = False
         elif not self.has_begun:
             self.block.is_read_only = self._is_read_only()
         return self.block
@@ -530,8 +508,6 @@ class TransactionManager:
             self._settings.restore(block.settings)
             self._settings.end_transaction()
             await self._end(block)
-            if block.has_changed_schema:
-                self.warn("WARNING", "01000", "the schema changes of this transaction were not undone")
 
     async def _end(self, block: TransactionBlock) -> None:
         if block.step is not None:

@@ -1,0 +1,190 @@
+"""Runs schema changes within an interactive transaction (decision 018).
+
+    each statement:  plan ── lock entries and names ── passes ── spill on the user shards ── private catalog
+    the commit:      store the sequences ── give `s0` the net change ── two-phase commit
+
+Ids and versions come from a range that a transaction of its own has reserved on `s0`. So they are never used twice,
+and `s0` is locked only for moments. Savepoints and aborts undo the spills like those of rows.
+
+*Invariant*: a change is planned with a catalog that was current after the transaction had all of the change's locks.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from nodes.gateway.base.errors import StalePlan, table_changed
+from nodes.gateway.base.private_catalog import PrivateCatalog
+from nodes.gateway.execution.access import NO_OP, LockingAccess
+from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
+from nodes.gateway.execution.schema_changes import SchemaChanger
+from nodes.gateway.execution.sequences import TxnSequences
+from nodes.gateway.execution.services import Services
+from nodes.sql.ddl.passes import TablePass
+from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, catalog_fragments
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.schema import SEQUENCE, Change, Fragment, Lock, SequenceState, TableDef, as_change
+from nodes.sql.sequences import shard_of
+from txstore.errors import BadRequest, ConstraintViolation, StoreError
+from txstore.protocol.requests import Result, Results, Statement
+
+MIN_RESERVED = 16  # versions; each further range of a transaction has twice as many as it has used
+
+
+class TransactionalDdl:
+    """Belongs to one transaction. It may use the versions above `last_version` and up to `reserved`. The coroutines
+    raise the StoreError that the client should get."""
+
+    def __init__(self, gateway: Services, access: LockingAccess, user: int) -> None:
+        self.gateway, self.access, self.user = gateway, access, user
+        self.sequences = TxnSequences(gateway.sequences, access, gateway.host.shards)
+        self.last_version = self.reserved = 0
+        self._used = 0
+
+    @property
+    def catalog(self) -> PrivateCatalog:
+        return self.access.catalog or PrivateCatalog(self.gateway.catalog)
+
+    @property
+    def written(self) -> set[int]:
+        """Returns the ids of the tables that statements other than schema changes have written."""
+        return {table for _, table in self.access.written}
+
+    async def run(self, statements: list[Statement], now_us: int, deadline: int) -> Results:
+        """After an error, the transaction must go back to a savepoint."""
+        if self.last_version == self.reserved:
+            await self.reserve(1, deadline)
+        written = self.access.written
+        for number, statement in enumerate(statements):
+            changer = _TxnSchemaChanger(self, statement, deadline, statement.now_us or now_us)
+            try:
+                await changer.run(await self.access.with_verified_errors(changer.plan(), deadline), self.access)
+            except StoreError as error:
+                error.info.statement = number
+                raise
+        self.access.written = written
+        return [Result() for _ in statements]
+
+    async def reserve(self, needed: int, deadline: int) -> None:
+        count, ends = max(needed, MIN_RESERVED, 2 * self._used), list[int]()
+
+        async def work(access: LockingAccess) -> None:
+            ends.append(await self._change_catalog(access, Change(0), count, deadline))
+
+        await run_internal_txn(self.gateway, self.user, deadline, work, self.access.session.priority)
+        self.last_version, self.reserved = ends[-1] - count, ends[-1]
+
+    async def spill(self, fragment: Fragment, change: Change, deadline: int) -> None:
+        catalog = self.catalog.after(change)
+        self._used += change.version - self.last_version
+        self.last_version = change.version
+        await self.on_user_shards(replace(fragment, spills_ddl=True), deadline)
+        self.access.catalog = catalog
+        for each in change.put:
+            if each.kind == SEQUENCE:
+                self.sequences.adopt(each)
+
+    async def on_user_shards(self, fragment: Fragment, deadline: int) -> None:
+        await self.access.run({f"s{number + 1}": [fragment] for number in range(self.gateway.host.shards)}, deadline)
+
+    async def before_commit(self, deadline: int) -> None:
+        """Runs the transaction's last steps."""
+        if parts := self.sequences.writes(self.catalog.table_of):
+            try:
+                await self.access.run(parts, deadline)
+            except StalePlan:
+                raise table_changed() from None
+        if (change := self.catalog.net_change(self.written)).ids:
+            await self._change_catalog(self.access, change, 1, deadline)
+
+    async def _change_catalog(self, access: LockingAccess, change: Change, increase: int, deadline: int) -> int:
+        """Returns the new version of `s0`. A step that is refused keeps its lock, so no other change can win again."""
+        catalog = self.gateway.catalog
+        while True:
+            existing = [entry for id in change.ids if (entry := catalog.table_of(id)) is not None]
+            stamped = replace(change, version=catalog.version + increase)
+            try:
+                await access.run({"s0": catalog_fragments(catalog.version, stamped, existing)}, deadline)
+                return stamped.version
+            except StalePlan as stale:
+                version = stale.version
+            await self.gateway.statements.catch_up(version, deadline)
+
+
+class _TxnSchemaChanger(SchemaChanger):
+    """Runs one statement. Its staged entries and its passes belong to the transaction, which locks their tables."""
+
+    def __init__(self, txn: TransactionalDdl, statement: Statement, deadline: int, now_us: int) -> None:
+        super().__init__(txn.gateway, [statement], txn.user, deadline, now_us)
+        self._txn = txn
+        self._sequences = txn.sequences
+        self._request.empty_tables = txn.catalog.empty_tables(txn.written)
+        self._locked: set[Lock] = set()
+        self._min_version = 0  # the catalog's version after the last of these locks was granted
+
+    async def plan(self, is_current: bool = False) -> DdlPlan:
+        self._request.layer, self._request.last_version = self._txn.catalog.layer, self._txn.last_version
+        return await super().plan(is_current)
+
+    async def _advance(self, change: DdlPlan, access: LockingAccess) -> bool:
+        txn, fragment = self._txn, change.commit.broadcast or NO_OP
+        ddl = Change(0) if fragment.ddl is None else as_change(fragment.ddl)
+        if ddl.version > txn.reserved or any(version > txn.last_version for _, version in fragment.tables):
+            await txn.reserve(ddl.version - txn.last_version, self._deadline)
+            return False
+        if not self._min_version or not self._locked.issuperset(fragment.locks):
+            await self._lock(fragment.locks, ddl)
+        if change.commit.catalog[0].catalog < self._min_version:
+            return False
+        await access.with_verified_errors(self._run_pending_checks(set(ddl.ids), access), self._deadline)
+        return await super()._advance(change, access)
+
+    async def _lock(self, locks: list[Lock], ddl: Change) -> None:
+        """A step that fails may keep some of its locks. So the row of each sequence gets a step of its own, after which
+        it is certain who advances that sequence."""
+        txn = self._txn
+        sequences = {id: entry for id in ddl.ids if (entry := txn.catalog.table_of(id)) and entry.kind == SEQUENCE}
+        if others := [each for each in locks if each.table not in sequences]:
+            await txn.on_user_shards(replace(NO_OP, locks=others), self._deadline)
+        for id, sequence in sequences.items():
+            locking = replace(NO_OP, locks=[Lock(id, b"", "X")])
+            await txn.access.run({shard_of(sequence, self._context.shards): [locking]}, self._deadline)
+            txn.sequences.adopt(sequence)
+        await self._statements.refresh_catalog(self._deadline)
+        self._locked.update(locks)
+        self._min_version = self._gateway.catalog.version
+
+    async def _run_pending_checks(self, ids: set[int], access: LockingAccess) -> None:
+        """Deferred checks rely on the old definitions. One that holds now is done, because a later write that could
+        violate it brings its own check."""
+        try:
+            await self._reads(access).check([each for each in access.deferred if _relies_on(each, ids)])
+        except ConstraintViolation as error:
+            table, hint = error.info.detail["table"], "Satisfy the deferred constraint before the schema change."
+            message = f'cannot change the schema because table "{table}" has pending trigger events'
+            raise BadRequest(message, sqlstate="55006", detail={"more": error.info.message, "hint": hint}) from None
+        access.deferred = [each for each in access.deferred if not _relies_on(each, ids)]
+
+    async def _apply(self, commit: CatalogCommit, access: LockingAccess) -> None:
+        if (fragment := commit.broadcast) is not None and fragment.ddl is not None:
+            await self._txn.spill(fragment, as_change(fragment.ddl), self._deadline)
+
+    async def _stage(self, commit: CatalogCommit, access: LockingAccess) -> None:
+        await self._apply(commit, access)
+
+    async def _lock_entries(self, commit: CatalogCommit, access: LockingAccess) -> None:
+        """`_advance` has done that."""
+
+    async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:
+        await super()._backfill(replace(backfill, is_online=False), access)
+
+    async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
+        with self._txn.access.atomic():  # a page that is too large is tried again
+            await work(self._txn.access)
+
+    async def _locked_state(self, sequence: TableDef, access: LockingAccess) -> SequenceState:
+        return await self._sequences.take(sequence, 0, self._deadline, self._lock_timeout_ms)
+
+
+def _relies_on(check: ConstraintCheck, ids: set[int]) -> bool:
+    return not ids.isdisjoint([check.constraint.id, check.child.table.id, check.parent.table.id])
