@@ -10,6 +10,7 @@ import pytest
 from tests.sql.differential import LARGE_PATHS, PATHS, database_pair
 from tests.sql.fuzz.all_types import SAMPLES, USER_TYPES
 from tests.sql.fuzz.inline import InlineRound
+from tests.sql.fuzz.migrations import MigrationRound
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
 from tests.sql.fuzz.storage import CYCLE, StorageRound
 from tests.sql.fuzz.values import TYPES
@@ -66,7 +67,7 @@ def test_every_type_of_postgresql_has_samples(tiny):
 
 @pytest.mark.long
 @pytest.mark.fuzz
-@pytest.mark.parametrize("kind", [Round, StorageRound])
+@pytest.mark.parametrize("kind", [Round, StorageRound, MigrationRound])
 def test_the_round_of_any_seed_agrees_with_postgresql(tiny, path, seed, kind):
     kind(tiny, seed + list(PATHS).index(path)).run()
 

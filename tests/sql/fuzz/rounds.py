@@ -49,6 +49,8 @@ DOCUMENTED = re.compile("converting a column that the foreign key|a deferrable c
 
 _DECIMAL = re.compile(r"-?\d+\.\d+")
 
+TableStates = dict[int, tuple[Table, QueryOutcome]]  # definitions and rows, by id
+
 
 class MismatchError(AssertionError):
     """The store's answer is not PostgreSQL's."""
@@ -184,7 +186,7 @@ class Round:
     # -- comparisons
 
     def _define(self, sql: str, shard_by: str = "") -> QueryOutcome:
-        ts, before = self._now(), {table.id: (table, self._rows_of(table)) for table in self._base_tables()}
+        ts, before = self._now(), self._table_states()
         ours = self._databases.ours.query(sql + shard_by)
         if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
             self.script.append(sql + shard_by)
@@ -192,6 +194,14 @@ class Round:
                 sql, (), self._databases.theirs.query(sql)._replace(row_count=0), ours, is_ordered=False
             )
             self._tables = read_tables(self._databases.theirs)
+        self._compare_history(ts, before)
+        return ours
+
+    def _table_states(self) -> TableStates:
+        return {table.id: (table, self._rows_of(table)) for table in self._base_tables()}
+
+    def _compare_history(self, ts: int, before: TableStates) -> None:
+        """Checks the snapshots and feeds of the tables whose definitions have changed since `ts`."""
         for table in self._base_tables():
             old, rows = before.get(table.id, (None, QueryOutcome()))
             if old not in (None, table):
@@ -200,7 +210,6 @@ class Round:
                 self._compare_feed(old, table)
             if old != table:
                 self._start_feed(table)
-        return ours
 
     def _now(self) -> int:
         return self._databases.ours.client.query("SELECT count(*) FROM txstore_tables").session_token
