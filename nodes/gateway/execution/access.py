@@ -211,6 +211,11 @@ class LockingAccess:
         self.deferred = [check for check in self.deferred if self._is_deferred(check)]
         return due
 
+    def move_modes(self, new_name: Callable[[str], str | None]) -> None:
+        """Lets SET CONSTRAINTS follow the constraints that a schema change renames or drops."""
+        moved = [(name and new_name(name), defers) for name, defers in self._modes.items()]
+        self._modes = {name: defers for name, defers in moved if name is not None}
+
     def defer(self, checks: Iterable[ConstraintCheck]) -> list[ConstraintCheck]:
         """Keeps the checks that wait for the commit, and returns the others."""
         due = []

@@ -208,7 +208,7 @@ class GatherExecutor:
         access, ids = self._reads.access, [sequence.id for sequence, _ in self._plan.sequences]
         if not ids or not isinstance(access, LockingAccess):
             return nullcontext()
-        return self._gateway.sequences.inherit_priority(ids, access.session.priority)
+        return self._gateway.sequences.inherit_priority(ids, access)
 
     async def _run_unpaged(self) -> GatherResult:
         """With ORDER BY … LIMIT it tries the first rows of one table, and then more until they are enough."""

@@ -58,8 +58,10 @@ class SequenceAllocator:
         )
 
     @contextmanager
-    def inherit_priority(self, ids: Collection[int], priority: bytes) -> Iterator[None]:
-        """Makes the transactions of the sequences with these ids inherit this priority while the block runs."""
+    def inherit_priority(self, used: Collection[int], access: LockingAccess) -> Iterator[None]:
+        """Makes the transactions of the sequences with these ids inherit the priority of `access` while the block runs.
+        It does not wait for those that it has locked, so they would show a deadlock where there is none."""
+        ids, priority = [id for id in used if id not in access.sequences], access.session.priority
         for attempt, id in self._running.items():
             if id in ids and priority < attempt.priority:
                 attempt.set_priority(priority)

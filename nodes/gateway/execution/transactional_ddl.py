@@ -11,6 +11,8 @@ and `s0` is locked only for moments. Savepoints and aborts undo the spills like 
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from nodes.gateway.base.errors import StalePlan, table_changed
@@ -25,8 +27,9 @@ from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, catalog_fragments
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.schema import SEQUENCE, Change, Fragment, Lock, SequenceState, TableDef, as_change
 from nodes.sql.sequences import shard_of
-from txstore.errors import BadRequest, ConstraintViolation, StoreError
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 from txstore.protocol.requests import Result, Results, Statement
+from txstore.protocol.workload import COORDINATION_TABLES
 
 MIN_RESERVED = 16  # versions; each further range of a transaction has twice as many as it has used
 
@@ -79,6 +82,7 @@ class TransactionalDdl:
         self._used += change.version - self.last_version
         self.last_version = change.version
         await self.on_user_shards(replace(fragment, spills_ddl=True), deadline)
+        self.access.move_modes(partial(_name_after, self.catalog, catalog))
         self.access.catalog = catalog
         for each in change.put:
             if each.kind == SEQUENCE:
@@ -133,11 +137,18 @@ class _TxnSchemaChanger(SchemaChanger):
             await txn.reserve(ddl.version - txn.last_version, self._deadline)
             return False
         if not self._min_version or not self._locked.issuperset(fragment.locks):
+            self._refuse_coordination_tables(fragment.locks)
             await self._lock(fragment.locks, ddl)
         if change.commit.catalog[0].catalog < self._min_version:
             return False
         await access.with_verified_errors(self._run_pending_checks(set(ddl.ids), access), self._deadline)
         return await super()._advance(change, access)
+
+    def _refuse_coordination_tables(self, locks: list[Lock]) -> None:
+        for lock in locks if self._user else []:
+            if (entry := self._txn.catalog.table_of(lock.table)) and entry.name in COORDINATION_TABLES:
+                message = f"a view of {entry.name} within a transaction, because its lock could stop everybody else"
+                raise NotSupported(f"{message}: send the statement alone")
 
     async def _lock(self, locks: list[Lock], ddl: Change) -> None:
         """A step that fails may keep some of its locks. So the row of each sequence gets a step of its own, after which
@@ -182,8 +193,19 @@ class _TxnSchemaChanger(SchemaChanger):
         with self._txn.access.atomic():  # a page that is too large is tried again
             await work(self._txn.access)
 
+    async def _read_last_values(self, sequences: list[TableDef]) -> None:
+        with self._gateway.sequences.inherit_priority([each.id for each in sequences], self._txn.access):
+            await super()._read_last_values(sequences)
+
     async def _locked_state(self, sequence: TableDef, access: LockingAccess) -> SequenceState:
         return await self._sequences.take(sequence, 0, self._deadline, self._lock_timeout_ms)
+
+
+def _name_after(before: PrivateCatalog, after: PrivateCatalog, name: str) -> str | None:
+    """Returns None for a dropped entry. One whose table was copied keeps its name, but not its id."""
+    old = before.table(name)
+    new = None if old is None else after.table_of(old.id) or after.table(name)
+    return None if new is None else new.name
 
 
 def _relies_on(check: ConstraintCheck, ids: set[int]) -> bool:

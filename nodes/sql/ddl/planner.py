@@ -103,6 +103,7 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
     return [
         *[Lock(id, b"", "X") for id in sorted(set(change.ids))],
         *[Lock(id, b"", "IS") for id in sorted(needed)],
+        *([Lock(CATALOG_TABLE, b"", "IX")] if names else []),  # the locks of very many names are escalated
         *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), "X") for name in names],
     ]
 

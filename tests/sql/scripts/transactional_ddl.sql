@@ -83,3 +83,15 @@ INSERT INTO parent (parent) VALUES (4)
 COMMIT
 TABLE parent
 SELECT count(*) FROM child
+-- SET CONSTRAINTS follows a constraint to its new name, and ends with it.
+BEGIN
+CREATE TABLE linked (id int PRIMARY KEY, next int CONSTRAINT link REFERENCES linked DEFERRABLE)
+SET CONSTRAINTS link DEFERRED
+ALTER TABLE linked RENAME TO chain
+SAVEPOINT a
+INSERT INTO chain VALUES (1, 2)
+ROLLBACK TO a
+ALTER TABLE chain DROP CONSTRAINT link
+ALTER TABLE chain ADD CONSTRAINT link FOREIGN KEY (next) REFERENCES chain DEFERRABLE
+INSERT INTO chain VALUES (1, 2) -- fails
+ROLLBACK

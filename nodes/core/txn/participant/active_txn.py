@@ -67,6 +67,7 @@ class ActiveTxn:
         "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
         "waits_since", "write_sets", "is_interactive", "is_woundable", "statement", "awaited", "prepares", "probes",
+        "lacks_new_ids",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, incarnation: int = 0) -> None:
@@ -100,6 +101,7 @@ class ActiveTxn:
         """Starts a one-shot transaction, or the next step of an interactive one."""
         self.finish, self.prepares = message.finish, message.prepares
         self.probes = message.probes
+        self.lacks_new_ids = False  # its schema change waits for its other locks first
         self.fragments = message.fragments
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)
         self.last_contact = self.pinged_at = now  # the ticks when the gateway was last heard, and last asked

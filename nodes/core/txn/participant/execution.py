@@ -159,10 +159,11 @@ class Participant:
         self.run()
 
     def _lock(self, active: ActiveTxn) -> None:
+        new_ids = lock_planning.new_id_locks(active.fragments)
         if (error := self.row_locker.lock_nowait(active)) is not None:
             error = WOULD_WAIT if self._must_not_wait(active) else error
             self.fail_statement(active, Refused(active.txn, self.host.group, FAILED, error=error))
-        elif lock_planning.is_superseded(self.state.engine, active.fragments):
+        elif lock_planning.is_superseded(self.state.engine, active.fragments) or (new_ids and self._is_taken(new_ids)):
             version = self.state.engine.catalog_version
             self.fail_statement(active, Refused(active.txn, self.host.group, STALE, version=version))
         else:
@@ -170,7 +171,17 @@ class Participant:
             planned = lock_planning.planned_locks(active.fragments, held)
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
                 planned.setdefault((stale[0], b""), IS)  # even SKIP LOCKED waits for an uncommitted schema change
-            self.acquire(active, lock_planning.locks_to_acquire(held, planned))
+            required = lock_planning.locks_to_acquire(held, planned)
+            if new_ids:  # while it waits for its entries, it must not hold up unrelated changes
+                others = [each for each in required if each[0] not in new_ids]
+                active.lacks_new_ids = not self.locks.is_free(active.txn, active.priority, others)
+                required = others if active.lacks_new_ids else required
+            self.acquire(active, required)
+
+    def _is_taken(self, new_ids: dict[Resource, int]) -> bool:
+        """An interactive transaction locks only ids that `s0` has given out, so waiting for it would be in vain."""
+        holders = self.locks.conflicting(new_ids.items())
+        return any(txn in self.active and self.active[txn].is_interactive for txn in holders)
 
     def replay_response(self, message: Execute) -> bool:
         """Answers from an existing record of this id, and returns whether there was one."""
@@ -238,7 +249,7 @@ class Participant:
             while self._granted or self._lock_ready():
                 active = self.active.get(self._granted.popleft())
                 if active is not None and active.state == LOCKING and not self.locks.is_waiting(active.txn):
-                    self.runner.evaluate(active)
+                    self._lock(active) if active.lacks_new_ids else self.runner.evaluate(active)
         finally:
             self._running = False
 

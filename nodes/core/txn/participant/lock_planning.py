@@ -111,6 +111,15 @@ def is_superseded(engine: Engine, fragments: Sequence[Fragment]) -> bool:
     return any(entry is not None and entry.version > planned.get(entry.id, 0) for entry in entries)
 
 
+def new_id_locks(fragments: Sequence[Fragment]) -> dict[Resource, int]:
+    """Returns the locks of the ids that a schema change takes without having reserved them. Every concurrent change
+    wants the same ones."""
+    if not fragments or fragments[0].ddl is None or fragments[0].catalog >= 0 or fragments[0].spills_ddl:
+        return {}
+    existing = dict(fragments[0].tables)
+    return {(id, b""): X for id in as_change(fragments[0].ddl).ids if id not in existing}
+
+
 def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
     """Only `s0` orders all DDL. On other shards, a DDL statement may end before an older one on another table."""
     if fragment.catalog >= 0:
