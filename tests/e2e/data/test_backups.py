@@ -204,6 +204,23 @@ def test_every_table_comes_back_under_a_new_name_with_or_without_its_original(
         drop_everything(source)
 
 
+@pytest.mark.long
+def test_a_migration_is_listed_with_its_rows_and_restored(source: Cluster, archive: Archive, command) -> None:
+    _, log = start_log(source, archive)
+    run(source, "CREATE TABLE a (n int)", "INSERT INTO a VALUES (1), (2), (3)")
+    with source.transaction(TIMEOUT_S) as txn:
+        txn.execute("CREATE TABLE b (id serial PRIMARY KEY, n int)")
+        txn.execute("WITH moved AS (DELETE FROM a WHERE n > 1 RETURNING n) INSERT INTO b (n) TABLE moved")
+        txn.execute("ALTER TABLE b ALTER n TYPE text")
+        txn.execute("ALTER TABLE a ADD note text DEFAULT 'kept'")
+    log.extend()
+    assert "a: 2 deleted" in command(source, "--list")
+    before = state_of(source)
+    drop_everything(source)
+    restore_from(source, archive)
+    assert (state_of(source), source.execute("SELECT nextval('b_id_seq')").rows) == (before, [[3]])
+
+
 def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
     source: Cluster, target: Cluster, archive: Archive, command: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

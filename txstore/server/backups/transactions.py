@@ -99,12 +99,12 @@ def _commits(segment: Segment, table: str) -> Iterator[Commit]:
         if each.object.kind == schema.TABLE and is_shown(each.object.name):
             defined.setdefault(each.ts, {}).setdefault(each.object.name, set()).add(each.is_dropped)
     for ts in defined.keys() | segment.counts.keys():
-        if tables := defined.get(ts):
-            changes = "; ".join(f"{name}: {_schema_change(dropped)}" for name, dropped in tables.items())
-            yield Commit(sum(map(any, tables.values())), 1, ts, changes)
-        elif counts := {name: each for name, each in segment.counts[ts].items() if is_shown(name)}:
-            changes = "; ".join(f"{name}: {_row_change(*each)}" for name, each in counts.items())
-            yield Commit(0, sum(map(sum, counts.values())), ts, changes)
+        tables = defined.get(ts, {})
+        counts = {name: each for name, each in segment.counts.get(ts, {}).items() if is_shown(name)}
+        changes = [f"{name}: {_schema_change(dropped)}" for name, dropped in tables.items()]
+        changes += [f"{name}: {_row_change(*each)}" for name, each in counts.items()]
+        if changes:
+            yield Commit(sum(map(any, tables.values())), sum(map(sum, counts.values())) or 1, ts, "; ".join(changes))
 
 
 def _schema_change(dropped: set[bool]) -> str:
