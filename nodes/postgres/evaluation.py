@@ -104,7 +104,8 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
-        with process.in_database_of(self.user, self.gathered.session) if needs_stable_ids else nullcontext():
+        session = self.gathered.session
+        with process.in_database_of(self.user, session, self.layer) if needs_stable_ids else nullcontext():
             return with_database(
                 evaluator, self.catalog_ts, lambda database: Evaluation(database, self).run(), self.layer
             )

@@ -58,13 +58,15 @@ class _WorkerState:
             self.on_maintenance(False)
 
     @contextmanager
-    def in_database_of(self, user: int, session: str) -> Iterator[None]:
+    def in_database_of(self, user: int, session: str, layer: CatalogLayer) -> Iterator[None]:
         """Tools such as psql look up an object's id, and use it in their next query. Each database has other ids, so
         all workers take turns in the user's own one for such queries. pg_dump gets a second one, in which the user's
-        other sessions do not replace the objects of its snapshot. `session` is as in `Statement`."""
+        other sessions do not replace the objects of its snapshot. Uncommitted schema changes get a third one.
+        `session` is as in `Statement`."""
         self.disconnect()
         application = msgspec.json.decode(session or "{}").get("settings", {}).get("application_name")
-        self.database_name = f"dump{user}" if application == "pg_dump" else f"catalog{user}"
+        kind = "private" if layer.version else "dump" if application == "pg_dump" else "catalog"
+        self.database_name = f"{kind}{user}"
         try:
             yield
         finally:
