@@ -35,23 +35,23 @@ class Cursor(utils.CursorWrapper):
             return super()._execute(sql, params, *context)
         for part in parts:
             found = _parse(part)
-            for each in [part] if found is None else self._replacements(*found):
-                super()._execute(each, None)
+            if replacement := part if found is None else self._replacement(*found):
+                super()._execute(replacement, None)
         return self.cursor
 
-    def _replacements(self, command: str, found: re.Match[str]) -> list[str]:
+    def _replacement(self, command: str, found: re.Match[str]) -> str:
         schema, word = found["schema"] or "", found["word"]
         plain = word.strip('"') if word.startswith('"') else word.lower()
         table, view = schema + word, f'{schema}"query of {plain}"'
         if command == "drop":  # without its view, the table is an ordinary one and must stay
             drop = f"DROP VIEW {found['if'] or ''}{view}"
-            return [f"{drop}; DROP TABLE {table}{found['how'] or ''}" if self._exists(view) else drop]
+            return f"{drop}; DROP TABLE {table}{found['how'] or ''}" if self._exists(view) else drop
         insert = f"INSERT INTO {table} SELECT * FROM {view}{' WHERE false' if found['is_empty'] else ''}"
         if command == "refresh":
-            return [f"DELETE FROM {table}; {insert}"]
+            return f"DELETE FROM {table}; {insert}"
         if found["if"] and self._exists(table):
-            return []
-        return [f"CREATE VIEW {view}{found['query']}; CREATE TABLE {table} (LIKE {view})", insert]
+            return ""
+        return f"CREATE VIEW {view}{found['query']}; CREATE TABLE {table} (LIKE {view}); {insert}"
 
     def _exists(self, name: str) -> bool:
         super()._execute("SELECT to_regclass(%s) IS NOT NULL", [name])
