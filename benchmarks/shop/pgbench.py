@@ -18,9 +18,9 @@ _RESULT = re.compile(r"number of failed transactions: (?P<failed>\d+).*tps = (?P
 
 
 def initialize(dsn: str) -> float:
-    """Returns the seconds of `pgbench -i`, which truncates its tables inside a transaction."""
+    """Returns the seconds of `pgbench -i`."""
     started = time.monotonic()
-    _run(f"{dsn} options='-c txstore.commit_before_ddl=on'", "--initialize")
+    _run(dsn, "--initialize")
     return time.monotonic() - started
 
 

@@ -192,7 +192,7 @@ def prepare(
 
 
 def _mixed_ddl_error() -> NotSupported:
-    message = "schema changes and other statements in one transaction: send them in separate requests"
+    message = "schema changes and other statements in one request: use separate requests of an interactive transaction"
     return NotSupported(message, sqlstate="25001")
 
 

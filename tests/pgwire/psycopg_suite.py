@@ -36,8 +36,7 @@ def run(source: Path, directory: Path) -> list[ElementTree.Element]:
     """Returns the test cases of pytest's report."""
     report = directory / "report.xml"
     with serve_sql(directory / "cluster", nodes=1, replicas=1, shards=2) as server, LOG.open("w") as log:
-        # Its fixtures drop tables within transactions.
-        address = make_conninfo(**server.options(), options="-c txstore.commit_before_ddl=on")
+        address = make_conninfo(**server.options())
         variables = {"PSYCOPG_TEST_DSN": address, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         command = [sys.executable, "-m", "pytest", *OPTIONS, f"--junitxml={report}", "tests"]
         with subprocess.Popen(command, cwd=source, env=os.environ | variables, stdout=subprocess.PIPE, text=True) as it:

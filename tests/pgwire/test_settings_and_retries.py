@@ -16,7 +16,6 @@ from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long, sampled
 from tests.support.waiting import eventually
-from txstore.server.pgwire.commands import split
 from txstore.server.pgwire.wire.messages import framed
 
 Connection = psycopg.Connection[Any]
@@ -67,6 +66,7 @@ def test_a_timeout_ends_every_wait_for_a_lock(holder, connection: Connection, se
         f"BEGIN; {BLOCKED}",
         "TABLE t FOR UPDATE",
         "ALTER TABLE t ADD a int",
+        "BEGIN; ALTER TABLE t ADD a int",
         "SELECT pg_advisory_lock(39)",
     ]
     for sql in waits:
@@ -161,40 +161,6 @@ def test_a_locking_cursor_returns_no_outdated_row(holder, write: str) -> None:
     holder.execute("ROLLBACK TO s")
     with closing(RawConnection(holder)) as raw:
         assert raw.send(execute("b"), SYNC)[0] == "E 0A000"
-
-
-# -- schema changes in transactions
-
-DESTRUCTIVE = [
-    "DROP TABLE t CASCADE", "TRUNCATE t CASCADE", "ALTER TABLE t DROP n", "ALTER TABLE t ALTER n TYPE bool USING true",
-    'ALTER TABLE IF EXISTS ONLY public."t" ADD a numeric(1, 0), DROP COLUMN n', "ALTER TABLE t RENAME TO u",
-    'ALTER TABLE U&"t" * ALTER COLUMN "a b" SET DATA TYPE text', "ALTER SEQUENCE s CACHE 1 RESTART WITH 1",
-    "ALTER TABLE ONLY (t) ALTER id SET CACHE 1 RESTART", "CREATE OR REPLACE VIEW v AS SELECT 1", "DROP SCHEMA s",
-]  # fmt: skip
-HARMLESS = [
-    "ALTER TABLE t ADD type text DEFAULT ', drop it', ADD restart int", "ALTER TABLE rename ALTER restart SET NOT NULL",
-    "ALTER TABLE t ALTER COLUMN type SET DEFAULT 1", "CREATE TABLE u (a int, drop int)", "CREATE INDEX ON t (n)",
-]  # fmt: skip
-
-
-def test_a_transaction_cannot_destroy_what_its_rollback_would_not_bring_back(holder, connection: Connection) -> None:
-    holder.execute("ROLLBACK")
-    for sql in DESTRUCTIVE:
-        for script in (f"BEGIN; {sql}", f"{sql}; SELECT 1 / 0", f"BEGIN; CREATE TABLE u (); {sql}"):
-            assert sqlstate(connection, script) == "25001", script
-            connection.execute("ROLLBACK")
-    with closing(RawConnection(connection)) as raw:
-        assert "E 25001" in raw.send(parse(DESTRUCTIVE[0]), bind(), execute(), parse("SELECT 1 / 0"), SYNC)
-        assert "E 42P01" in raw.send(parse("DROP TABLE u"), bind(), execute(), FLUSH, SYNC), "it is alone"
-    assert rows(connection) == ROWS
-    assert not [sql for sql in HARMLESS if split(sql)[0].destructive_ddl]
-
-
-def test_a_transaction_can_set_a_default_but_not_replace_one(connection: Connection) -> None:
-    connection.execute('CREATE TABLE defaults ("A b" int)')
-    for expected in (None, "25001"):
-        assert sqlstate(connection, 'BEGIN; ALTER TABLE ONLY public.defaults ALTER "A b" SET DEFAULT 1') == expected
-        connection.execute("ROLLBACK")
 
 
 # -- settings and clauses

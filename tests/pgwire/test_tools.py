@@ -16,12 +16,15 @@ import psycopg
 import psycopg2
 import pytest
 import sqlalchemy
+from psycopg.conninfo import make_conninfo
 from sqlalchemy import orm
 
+from benchmarks.shop import pgbench
 from nodes.postgres.server import installation
 from tests.support.cluster import ROOT
 from tests.support.docs import examples
 from tests.support.sql_server import SqlServer
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
 
 SHOP = """
@@ -80,7 +83,8 @@ def test_a_dump_leaves_the_privileges_of_built_in_objects_alone(server: SqlServe
     assert [line for line in dump.splitlines() if "Schema: pg_catalog" in line] == []
 
 
-def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("option", ["--exit-on-error", long("--single-transaction")])
+def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: str, tmp_path: Path, option) -> None:
     def dump(*source: str, env: dict[str, str] | None = None) -> list[str]:
         text = run("pg_dump", "--no-owner", "--no-acl", "--schema=shop", *source, env=env)
         return [line for line in text.splitlines() if not line.startswith(("--", "\\restrict", "\\unrestrict"))]
@@ -88,14 +92,24 @@ def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: s
     archive, store = str(tmp_path / "shop.dump"), server.environment()
     with psycopg.connect(postgres, autocommit=True) as admin:
         for name in ("before_moving", "after_moving"):
+            admin.execute(f"DROP DATABASE IF EXISTS {name}")
             admin.execute(f"CREATE DATABASE {name}")
+    run("psql", "-c", "DROP SCHEMA IF EXISTS shop CASCADE", env=store)
     before, after = f"{postgres} dbname=before_moving", f"{postgres} dbname=after_moving"
     run("psql", "-v", "ON_ERROR_STOP=1", before, stdin=SHOP)
     run("pg_dump", "--format=custom", "--file", archive, before)
-    run("pg_restore", "--no-owner", "--no-acl", "--exit-on-error", "--dbname=txstore", archive, env=store)
+    run("pg_restore", "--no-owner", "--no-acl", option, "--dbname=txstore", archive, env=store)
     script = [line for line in dump(env=store) if "transaction_timeout" not in line]  # the peer is of version 15
     run("psql", "-v", "ON_ERROR_STOP=1", after, stdin="\n".join(script))
     assert sorted(dump(after)) == sorted(dump(before))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+def test_pgbench_truncates_and_fills_its_tables_in_one_transaction(server: SqlServer, connection) -> None:
+    pgbench.initialize(make_conninfo(**server.options()))
+    assert connection.execute("SELECT count(*) FROM pgbench_accounts").fetchall() == [(100_000,)]
+    connection.execute("DROP TABLE pgbench_accounts, pgbench_branches, pgbench_history, pgbench_tellers")
 
 
 def test_psycopg_has_pipelines_and_cursors_on_the_server(server: SqlServer) -> None:
@@ -157,6 +171,8 @@ def test_sqlalchemys_orm_creates_writes_and_reflects(server: SqlServer) -> None:
         assert session.scalars(sqlalchemy.select(Person.name).order_by(Person.id)).all() == ["Ada", "Bob"]
     reflected = sqlalchemy.Table("people", sqlalchemy.MetaData(), autoload_with=engine)
     assert (reflected.c.name.type.length, [each.name for each in reflected.indexes]) == (20, ["ix_people_name"])
+    Base.metadata.drop_all(engine)
+    assert not sqlalchemy.inspect(engine).has_table("people")
     engine.dispose()
 
 

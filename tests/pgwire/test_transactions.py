@@ -115,7 +115,7 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
 
 
 def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None:
-    fields = error_fields(OutcomeUnknown("the answer was lost", transaction="t1", retryable=True), False)
+    fields = error_fields(OutcomeUnknown("the answer was lost", transaction="t1", retryable=True))
     assert (fields["C"], "txstore.fate('t1')" in fields["H"]) == ("08007", True)
 
 
@@ -143,20 +143,11 @@ def test_statements_under_an_idempotency_key_happen_once(connection: Connection,
     assert scalar(connection, "SHOW txstore.idempotency_key") == ""
 
 
-def test_a_schema_change_never_commits_earlier_writes_unasked(connection: Connection, table: str) -> None:
-    for write in (f"DELETE FROM {table}", f"(WITH d AS (DELETE FROM {table} RETURNING 1) SELECT * FROM d)"):
-        with pytest.raises(errors.ActiveSqlTransaction):
-            connection.execute(f"{write}; ALTER TABLE {table} ADD a int")
-    for sql in (f"TRUNCATE {table}; SELECT 1", f"TABLE {table}; COMMENT ON TABLE {table} IS ''; DELETE FROM {table}"):
-        with pytest.raises(errors.ActiveSqlTransaction):
-            connection.execute(sql)
-    notices: list[str] = []
-    connection.add_notice_handler(lambda notice: notices.append(notice.severity))
-    connection.execute(f"BEGIN; ALTER TABLE {table} ADD a int; DELETE FROM {table}; ROLLBACK")
-    assert (scalar(connection, f"SELECT count(*) FROM {table} WHERE a IS NULL"), notices) == (10, ["NOTICE", "WARNING"])
-    connection.execute("SET txstore.commit_before_ddl = on")
-    connection.execute(f"BEGIN; DELETE FROM {table}; ALTER TABLE {table} DROP a; ROLLBACK")
-    assert scalar(connection, f"SELECT count(*) FROM {table}") == 0
+def test_schema_changes_under_an_idempotency_key_happen_once(connection: Connection, table: str) -> None:
+    sql = f"SET txstore.idempotency_key = '{uuid.uuid4()}'; ALTER TABLE {table} ADD a int; CREATE TABLE {table}_new ()"
+    for _ in range(2):
+        connection.execute(sql)
+    assert scalar(connection, f"SELECT count(a) FROM {table}, {table}_new") == 0
 
 
 def test_the_writes_or_the_schema_changes_of_one_query_happen_together(connection: Connection, table: str) -> None:

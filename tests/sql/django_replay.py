@@ -17,11 +17,10 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, database_pair, difference
+from tests.sql.differential import DatabasePair, QueryOutcome, database_pair, difference
 
 MIN_EQUAL = 0.99
 EQUAL, UNEXPLAINED = "equal", "unexplained"
-DDL = "DDL is refused in an interactive transaction, and is equal as a request of its own"
 TIES = "the statement leaves open which of several rows comes first, and the store's choice is a valid one"
 SYSTEM_TABLE = "PostgreSQL's catalog also lists the store's own table txstore_tables"
 NONDETERMINISTIC = "the values come from the clock or from a random number"
@@ -49,15 +48,11 @@ class Replay:
         if (wanted := {"C": name, "T": name.rpartition(".")[0]}.get(kind, "")) != self._class:
             self._databases.run("ROLLBACK")
             self._class, self._test = wanted, ""
-            self._begin()
+            if wanted:
+                self._databases.run("BEGIN")
         if kind == "T" and name != self._test:
             self._test = name
             self._databases.run("SAVEPOINT test")
-
-    def _begin(self) -> None:
-        for sql, is_needed in (("BEGIN", self._class), ("SAVEPOINT test", self._test)):
-            if is_needed:
-                self._databases.run(sql)
 
     def _end_test(self) -> None:
         """Django checks the deferred constraints at the end of each test."""
@@ -83,13 +78,8 @@ class Replay:
         theirs, ours = self._databases.query(sql)
         if self._class and (theirs.error or ours.error):
             self._databases.run("ROLLBACK TO statement")
-        equal = EQUAL
-        if ours.error == REFUSED and "within an interactive transaction" in ours.message:
-            self._databases.query("COMMIT")
-            equal, (theirs, ours) = DDL, self._databases.query(sql)
-            self._begin()
         if not (diff := difference(theirs, ours, _is_ordered(sql))):
-            return equal
+            return EQUAL
         verdict = self._reason(sql, theirs, ours)
         print(
             f"{context}: {verdict}: {' '.join(sql.split())[:2000]}{diff if verdict == UNEXPLAINED else ''}", flush=True

@@ -21,7 +21,6 @@ DOCUMENTED = re.compile(
 
 _INSERT = f"INSERT INTO t VALUES ({', '.join(f'${at}' for at in range(1, 13))})"
 _SIMPLE = re.compile(r"(SELECT|INSERT|UPDATE|DELETE)\b")
-_DDL = re.compile(r"\W*(CREATE|ALTER|DROP)", re.I)
 
 
 def create(databases: DatabasePair) -> None:
@@ -31,15 +30,11 @@ def create(databases: DatabasePair) -> None:
 
 
 def answers(databases: DatabasePair, sql: str, params: Sequence[Any] = ()) -> tuple[QueryOutcome, QueryOutcome]:
-    """DDL cannot be rolled back in the store, so the table is made again after it."""
-    is_ddl, is_write = _DDL.match(sql), not sql.startswith("SELECT") or " INTO " in sql.upper()
-    if is_write and not is_ddl:
+    is_write = not sql.startswith("SELECT") or " INTO " in sql.upper()
+    if is_write:
         databases.run("BEGIN")
     theirs, ours = databases.query(sql, params)
-    if is_ddl and not (theirs.error and ours.error):
-        databases.clear()
-        create(databases)
-    elif is_write and not is_ddl:
+    if is_write:
         databases.run("ROLLBACK")
     return theirs, ours
 

@@ -83,4 +83,4 @@ def test_a_different_order_is_excused_only_among_ties(databases, monkeypatch, ch
     corrupt_results(monkeypatch, databases.ours, change)
     replay = django_replay.Replay(databases)
     replay.run([context, "default", sql, False, sql, None] for context, sql in DJANGO)
-    assert replay.counts == {django_replay.EQUAL: 4, django_replay.NONDETERMINISTIC: 1, django_replay.DDL: 1, reason: 1}
+    assert replay.counts == {django_replay.EQUAL: 5, django_replay.NONDETERMINISTIC: 1, reason: 1}

@@ -151,12 +151,15 @@ def test_a_failed_statement_blocks_the_transaction_until_it_rolls_back_to_a_save
     bank.execute(ADD, [-1, 4])
 
 
-def test_an_interactive_transaction_cannot_create_a_table(bank: Cluster) -> None:
+def test_others_see_a_new_table_only_after_the_commit(bank: Cluster) -> None:
     with bank.transaction() as txn:
-        with pytest.raises(NotSupported) as refused:
-            txn.execute("CREATE TABLE late (id INT PRIMARY KEY)")
-        assert refused.value.info.sqlstate == "0A000"
-        txn.rollback()
+        txn.execute("CREATE TABLE late (id INT PRIMARY KEY)")
+        txn.execute("INSERT INTO late VALUES (1)")
+        with pytest.raises(BadRequest) as refused:
+            bank.query("TABLE late")
+        assert refused.value.info.sqlstate == "42P01"
+    assert bank.query("TABLE late")[0] == [1]
+    bank.execute("DROP TABLE late")
 
 
 def test_a_failed_transaction_is_not_committed(bank: Cluster) -> None:

@@ -30,9 +30,13 @@ class Orders(TestCase):
             Order.objects.create(email=self.order.email)
         assert self.order.delete()[0] == 4
 
-    def test_a_schema_change_does_not_commit_the_test(self) -> None:
-        with pytest.raises(transaction.TransactionManagementError), connection.schema_editor() as editor:
-            editor.execute("CREATE TABLE early (a int)")
+    def test_a_schema_change_is_rolled_back_with_its_block(self) -> None:
+        with transaction.atomic():
+            with connection.schema_editor() as editor:
+                editor.delete_model(Line)
+            assert "shop_line" not in connection.introspection.table_names()
+            transaction.set_rollback(True)
+        assert Line.objects.count() == 3
 
     def test_the_admin(self) -> None:
         self.client.force_login(User.objects.create_superuser("root"))
@@ -89,7 +93,6 @@ class Commits(TransactionTestCase):
         with connection.schema_editor() as editor:
             migration.apply(ProjectState(), editor)
         assert Order.objects.get().email == "bob@example.com"
-        assert rows("SHOW txstore.commit_before_ddl") == [("off",)]
 
     def test_a_materialized_view_changes_only_when_it_is_refreshed(self) -> None:
         Order.objects.create(email="a;b")

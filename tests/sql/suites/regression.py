@@ -30,7 +30,6 @@ from tests.sql.suites.sessions import (
 from txstore.protocol.lexer import split_statements, tokenize
 
 CASCADED, SKIPPED = "follows from an earlier refusal", "not sent (plans, psql's variables)"
-DDL_STAYS = "differs: ROLLBACK does not undo DDL"
 
 _TEMPORARY = re.compile(r"^(create\s+(?:or\s+replace\s+)?)temp(?:orary)?\s+(?!.*\bon commit\b)", re.I | re.S)
 _FROM_QUERY = re.compile(r"create\s+table\s+([\w.]+)\s*(?:\([\w\s,]*\))?\s*\bas\b(?!.*with no data)(.*)", re.I | re.S)
@@ -98,7 +97,6 @@ def _is_ordered(sql: str) -> bool:
 class RegressionRun:
     def __init__(self, store: SuiteSession, shadow: SuiteSession, control: SuiteSession) -> None:
         self._store, self._shadow, self._control = store, shadow, control
-        self._open_ddl: list[str] = []
 
     def run(self, statement: Statement) -> Iterator[Outcome]:
         sql = _TEMPORARY.sub(r"\1", statement.sql)
@@ -124,8 +122,6 @@ class RegressionRun:
     def _compare(self, sql: str, data: str) -> Outcome:
         ours, control = self._store.query(sql, data), self._control.query(sql, data)
         shadow = self._run_on_shadow(sql, data, ours)
-        if self._keeps_ddl(sql, ours):
-            return Outcome(DDL_STAYS, sql)
         if ours.is_refusal:
             return Outcome(EQUAL if ours == control else REFUSED, sql, ours.message)
         if not ours.equals(shadow, _is_ordered(sql)):
@@ -150,16 +146,6 @@ class RegressionRun:
         if ours.error and not shadow.is_idle:
             shadow.query("ROLLBACK" if self._store.is_idle else FAILING_SQL)
         return reply
-
-    def _keeps_ddl(self, sql: str, ours: SuiteReply) -> bool:
-        """Returns whether the statement has rolled back DDL. The store keeps that, so the shadow repeats it."""
-        if not self._store.is_idle:
-            self._open_ddl += [sql] if _DDL.match(sql) and not ours.error else []
-            return False
-        kept, self._open_ddl = self._open_ddl * (ours.tag != "COMMIT"), []
-        for each in kept:
-            self._shadow.query(each)
-        return bool(kept)
 
 
 def run(folder: Path, name: str, store: Database, shadow: Database, control: Database) -> Iterator[Outcome]:

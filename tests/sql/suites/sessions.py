@@ -37,8 +37,7 @@ class SuiteReply(NamedTuple):
 
     @property
     def is_refusal(self) -> bool:
-        """docs/how-to/connecting.md lists the schema changes that a transaction refuses with 25001."""
-        return self.error in ("0A000", "25001")
+        return self.error == "0A000"
 
     def equals(self, other: SuiteReply, is_ordered: bool = False) -> bool:
         arrange = list if is_ordered else sorted

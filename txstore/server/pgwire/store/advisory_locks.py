@@ -1,6 +1,6 @@
 """Implements PostgreSQL's advisory locks with the store's named locks (docs/how-to/locks.md).
 
-*Invariant*: a write is fenced by the advisory locks that its session held then, unless it is a schema change.
+*Invariant*: a write is fenced by the advisory locks that its session held then, unless it is DDL in autocommit.
 """
 
 import asyncio
