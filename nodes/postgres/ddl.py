@@ -54,7 +54,9 @@ from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
+_NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
 _NEW_ROW = re.compile(r'new row for relation (".*") violates check constraint (".*")')
+_NEW_NULL = re.compile(r'null value in (column ".*") violates not-null constraint')
 
 
 class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
@@ -272,29 +274,28 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 raise
         for number, sql in enumerate(self.request.statements):
             run_ddl(database, number, sql, self.request.times)
-        times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
-        connection.run(f"{times}; CALL txstore_validate('{existing_rules}')")
         if table_pass.names is not None:
+            times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
             settings = set_sequences_sql(table_pass.sequences, self.seq_states)
             table = table_pass.source if table_pass.copies else table_pass.target
             added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
             script, data = loader.copy_in(
                 table, [row + added for row in stored], table_pass.target.sql_name, table_pass.names
             )
-            suspending = f"CALL txstore_suspend('{existing_rules}')"
+            ((spared,),) = connection.rows(f"SELECT '{existing_rules}'::oid[] || ARRAY({_NOT_VALID})")
+            suspending = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{spared}')"
             with _as_existing_rows():
-                connection.run("; ".join(["CALL txstore_disable_fk_checks()", suspending, settings, script]), [data])
+                connection.run("; ".join([times, suspending, settings, script]), [data])
         loader.reset_times(connection, self.request.times)
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
-        """Returns the rules that need no new check. A domain that the change names may be new to the rows."""
+        """Returns the rules that need no new check. A domain that the change names may be new to the rows, and a
+        constraint that is NOT VALID may become valid."""
         mentioned = database.entries.mentioned(identifiers_of(self.request))
         named = [each for each in mentioned if each.kind in (TYPE, DOMAIN)]
         excluded = [each for each in database.with_dependencies(named) if each.kind == DOMAIN]
-        source, names = self.table_pass.source, ", ".join(map(quote_literal, self.table_pass.validated))
-        own = f"conrelid = {quote_literal(source.sql_name)}::regclass AND conname = ANY(ARRAY[{names}]::name[])"
-        rules = f"SELECT unnest({loader.rules_sql([source], excluded)})"
-        return database.connection.rows(f"SELECT ARRAY({rules} EXCEPT SELECT oid FROM pg_constraint WHERE {own})")[0][0]
+        rules = f"SELECT unnest({loader.rules_sql([self.table_pass.source], excluded)})"
+        return database.connection.rows(f"SELECT ARRAY({rules} EXCEPT {_NOT_VALID})")[0][0]
 
     def _load_conflicting_rows(self, database: EmbeddedDatabase) -> None:
         """Only the unique indexes validate these rows."""
@@ -338,6 +339,8 @@ def _as_existing_rows() -> Iterator[None]:
     except ConstraintViolation as error:
         if found := _NEW_ROW.fullmatch(error.info.message):
             error.info.message = f"check constraint {found[2]} of relation {found[1]} is violated by some row"
+        elif found := _NEW_NULL.fullmatch(error.info.message):
+            error.info.message = f"{found[1]} contains null values"
         raise
 
 

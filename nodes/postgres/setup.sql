@@ -293,18 +293,12 @@ DECLARE type pg_type := (SELECT t FROM pg_class AS c JOIN pg_type AS t ON t.oid 
     IF NOT FOUND THEN CALL txstore_renumber(type.oid, id); END IF;
 END $$;
 
--- Checks the rows against the constraints that are NOT VALID, except the `older` ones. txstore checks foreign keys itself.
-CREATE PROCEDURE pg_catalog.txstore_validate(older oid[]) LANGUAGE plpgsql AS $$ DECLARE each record; BEGIN
-    FOR each IN SELECT conrelid::regclass, conname FROM pg_constraint
-        WHERE oid >= 16384 AND conrelid <> 0 AND contype IN ('c', 'n') AND NOT convalidated AND oid <> ALL(older)
-    LOOP EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', each.conrelid, each.conname); END LOOP;
-END $$;
-
--- Returns the ids of all that may refuse a stored row of these tables: their CHECKs and indexes, and the constraints of
--- all domains but the `spared` ones.
+-- Returns the ids of all that may refuse a stored row of these tables: their CHECKs and indexes, each NOT NULL that is
+-- NOT VALID, and the constraints of all domains but the `spared` ones.
 CREATE FUNCTION pg_catalog.txstore_rules(tables regclass[], spared regtype[]) RETURNS oid[] STABLE LANGUAGE sql
     RETURN ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = ANY(tables)
-        UNION ALL SELECT oid FROM pg_constraint WHERE conrelid = ANY(tables) AND contype = 'c'
+        UNION ALL SELECT oid FROM pg_constraint WHERE conrelid = ANY(tables)
+            AND (contype = 'c' OR contype = 'n' AND NOT convalidated)
         UNION ALL SELECT oid FROM pg_constraint WHERE conrelid = 0 AND oid >= 16384 AND contypid <> ALL(spared));
 
 -- Suspends such rules until `txstore_resume` or the rollback. A domain ignores `conenforced`, but skips a constraint of
@@ -314,6 +308,8 @@ CREATE PROCEDURE pg_catalog.txstore_suspend(ids oid[]) SECURITY DEFINER LANGUAGE
     UPDATE pg_constraint SET conenforced = false,
         contype = CASE WHEN conrelid = 0 AND contype = 'c' THEN '-' ELSE contype END WHERE oid = ANY(ids);
     UPDATE pg_type SET typnotnull = false WHERE oid IN (SELECT contypid FROM pg_constraint WHERE oid = ANY(ids));
+    UPDATE pg_attribute SET attnotnull = false
+        WHERE (attrelid, attnum) IN (SELECT conrelid, conkey[1] FROM pg_constraint WHERE oid = ANY(ids) AND contype = 'n');
     UPDATE pg_index SET indislive = false, indisready = false, indisvalid = false WHERE indexrelid = ANY(ids);
     UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT conrelid FROM pg_constraint WHERE oid = ANY(ids)
         UNION ALL SELECT indrelid FROM pg_index WHERE indexrelid = ANY(ids));
@@ -322,7 +318,9 @@ END $$;
 CREATE PROCEDURE pg_catalog.txstore_resume_constraints() SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS $$
     WITH resumed AS (UPDATE pg_constraint SET conenforced = true, contype = replace(contype::text, '-', 'c')
-            WHERE NOT conenforced RETURNING conrelid, contypid, contype),
+            WHERE NOT conenforced RETURNING conrelid, contypid, contype, conkey),
+        columns AS (UPDATE pg_attribute SET attnotnull = true
+            WHERE (attrelid, attnum) IN (SELECT conrelid, conkey[1] FROM resumed WHERE contype = 'n')),
         types AS (UPDATE pg_type SET typnotnull = true WHERE oid IN (SELECT contypid FROM resumed WHERE contype = 'n'))
     UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT conrelid FROM resumed) $$;
 
@@ -455,7 +453,9 @@ CREATE FUNCTION pg_catalog.txstore_constraint_comment(c pg_constraint) RETURNS t
 -- Returns the columns of a table or a composite type, each with its part of the CREATE statement.
 CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
     SELECT coalesce(json_agg(json_build_object(
-        'number', attnum, 'name', attname, 'type', pg_basetype(atttypid)::oid::int8, 'not_null', attnotnull,
+        'number', attnum, 'name', attname, 'type', pg_basetype(atttypid)::oid::int8,
+        'not_null', attnotnull AND NOT EXISTS (SELECT FROM pg_constraint
+            WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum AND NOT convalidated),
         'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
         'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,
         'before', array_to_string(attmissingval, ''), 'comment', txstore_comment(
@@ -538,10 +538,10 @@ IF kind = 'table' THEN RETURN (
                 WHERE conrelid = id AND conbin::text ~ ':varattno -[^}]*}(?! :resulttype 2205 )')
                 THEN 'the system column tableoid in a CHECK: drop that CHECK, or write tableoid::regclass'
             ELSE '' END,
-        'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', conbin,
+        'checks', (SELECT coalesce(json_agg(json_build_object('id', oid::int8, 'name', conname, 'tree', concat(conbin),
             'is_validated', convalidated, 'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),
                 CASE WHEN connoinherit THEN ' NO INHERIT' END)) ORDER BY conname), '[]')
-            FROM pg_constraint WHERE conrelid = id AND contype = 'c'),
+            FROM pg_constraint WHERE conrelid = id AND (contype = 'c' OR contype = 'n' AND NOT convalidated)),
         'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || txstore_statistics(id, kind) || (
             SELECT coalesce(string_agg(concat(CASE WHEN NOT convalidated
                 THEN format('; ALTER TABLE %s ADD CONSTRAINT %I %s', name, conname, pg_get_constraintdef(c.oid)) END,
@@ -579,6 +579,7 @@ ELSIF kind = 'index' THEN RETURN (
     WHERE indexrelid = id);
 ELSIF kind = 'foreign key' THEN RETURN (
     SELECT json_build_object('tables', ARRAY[conrelid::int8, confrelid::int8], 'numbers', conkey,
+        'is_validated', convalidated,
         'parent_numbers', confkey, 'is_match_full', confmatchtype = 'f', 'sql_name', quote_ident(conname),
         'acts', confupdtype <> 'a' OR confdeltype <> 'a', 'timing', condeferrable::int + condeferred::int,
         'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,

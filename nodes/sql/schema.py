@@ -125,6 +125,7 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
     has_action: bool
     timing: int
     compared_as: tuple[str, ...] = ()  # the parent's types by `references.expand_type`; older entries lack them
+    is_validated: bool = True  # otherwise children that are older than the key may lack their parents
 
 
 class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):

@@ -177,17 +177,6 @@ def asks_to_analyze(sql: str) -> bool:
     return re.search(r"analy[sz]e(?! '?(false|off|0))", options) is not None
 
 
-def has_not_valid(sql: str) -> bool:
-    """Returns whether a clause of a schema change is NOT VALID. Within parentheses, `valid` would be a column."""
-    depth, before = 0, ""
-    for token in tokenize(sql):
-        depth += (token.text == "(") - (token.text == ")")
-        if (before, token.text) == ("not", "valid") and not depth:
-            return True
-        before = token.text
-    return False
-
-
 def _creates_from_query(lexemes: list[str]) -> bool:
     depth = 0
     for lexeme in lexemes if lexemes[:2] == ["create", "table"] else ():

@@ -34,11 +34,10 @@ from nodes.sql.plan import IndexedTable
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
 from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
 from nodes.sql.sequences import initial
-from txstore.errors import ConstraintViolation, NotSupported, StoreError, TooLarge
+from txstore.errors import StoreError, TooLarge
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import SYSTEM_PREFIX
 
-UNIQUE_VIOLATION = "23505"
 PAGE_ROWS = 400  # on each shard; it locks each of them
 CLEAN_UP_TICKS, CATALOG_WAIT_TICKS = 200, 40
 
@@ -95,11 +94,6 @@ class SchemaChanger:
                     return
             except StalePlan as stale:
                 version = stale.version
-            except ConstraintViolation as error:
-                if not change.has_not_valid or error.info.sqlstate == UNIQUE_VIOLATION:
-                    raise
-                message = f"NOT VALID while existing rows violate a constraint ({error}): correct these rows first"
-                raise NotSupported(message) from None
             if version >= 0:
                 await self._statements.catch_up(version, self._deadline)
             change = await access.with_verified_errors(self.plan(), self._deadline)
@@ -222,11 +216,13 @@ class SchemaChanger:
         return [new or old for new, old in zip(found.seq_states, seq_states, strict=True)]
 
     async def _index(self, backfill: TablePass, page: Fetched, access: LockingAccess) -> None:
-        """Reads the rows of a page again, with a lock on each, and writes their entries."""
+        """Reads the rows of a page again, with a lock on each, checks them, and writes their entries."""
         parts = await self._reads(access).compute(RereadRows(self._context, backfill.source, page.packed))
         (current,) = await self._reads(access).fetch([ReadPlan(self._context, backfill.source, parts, "by key")])
         if current.packed:
-            await self._reads(access).write((await self._convert(backfill, current, [])).steps)
+            found = await self._convert(backfill, current, [])
+            await self._reads(access).check(found.checks)
+            await self._reads(access).write(found.steps)
 
     async def _copy(
         self,
@@ -313,6 +309,7 @@ async def _apply_ddl(commit: CatalogCommit, deadline: int, access: LockingAccess
 
 def _is_same(one: TablePass, other: TablePass) -> bool:
     """Writers maintain an index that is being filled, so only the other backfills depend on the table's version."""
-    is_same_table = one.source.id == other.source.id and (one.is_online or one.source.version == other.source.version)
+    only_fills = one.is_online and not other.validates
+    is_same_table = one.source.id == other.source.id and (only_fills or one.source.version == other.source.version)
     is_same_work = (one.is_online, one.copies, len(one.checks)) == (other.is_online, other.copies, len(other.checks))
     return is_same_table and is_same_work and [each.id for each in one.indexes] == [each.id for each in other.indexes]

@@ -51,7 +51,8 @@ class PgColumn(msgspec.Struct):
 
 
 class PgCheck(msgspec.Struct):
-    """CREATE TABLE ignores NOT VALID, so the table's `script` adds a CHECK unless it `is_validated`."""
+    """Describes a CHECK, or a NOT NULL that is NOT VALID. Unless it `is_validated`, stored rows may violate it, so the
+    engine must not know it. The table's `script` then adds it, because CREATE TABLE ignores NOT VALID."""
 
     id: int
     name: str
@@ -98,6 +99,7 @@ class PgObject(msgspec.Struct):
     numbers: list[int] = []
     parent_numbers: list[int] = []
     is_match_full: bool = False
+    is_validated: bool = True
     has_action: bool = msgspec.field(default=False, name="acts")
     # sequences
     seq_options: list[int] = msgspec.field(default_factory=list, name="counter")
@@ -161,7 +163,9 @@ def table(obj: PgObject, key: list[int], previous: MappedTable | None, names: Ty
     parts = ", ".join([*(each.sql for each in obj.columns), *validated])
     script = f"CREATE TABLE {obj.sql_name} ({parts}){obj.script}{''.join(c.comment for c in obj.columns)}"
     mapped = MappedTable(replace(entry(obj), columns=tuple(columns), primary_key=primary_key, script=script), positions)
-    checks = [schema.CheckDef(each.name, _check(mapped, each.tree, names)) for each in obj.checks]
+    checks = [
+        schema.CheckDef(each.name, _check(mapped, each.tree, names) if each.is_validated else "") for each in obj.checks
+    ]
     return MappedTable(replace(mapped.table, checks=tuple(checks)), positions)
 
 
@@ -324,5 +328,7 @@ def foreign_key(obj: PgObject, child: MappedTable, parent: MappedTable, names: T
                 " give both the same type"
             )
     compared_as = tuple([foreign_keys.expand_type(parent.table.columns[at].type, names.field_types) for at in parents])
-    detail = schema.ForeignKeyDef(columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as)
+    detail = schema.ForeignKeyDef(
+        columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as, obj.is_validated
+    )
     return entry(obj, detail)

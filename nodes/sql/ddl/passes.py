@@ -4,8 +4,8 @@
 |---|---|---|
 | a new index | adds its entries, each page in a transaction of its own | continue, and maintain the index |
 | a new index without entries, such as GIN | checks that it could hold the rows | continue, and are checked too |
-| VALIDATE CONSTRAINT of a CHECK | checks the rows | continue, and are checked anyway |
-| a new CHECK, NOT NULL or foreign key | checks the rows | wait |
+| VALIDATE CONSTRAINT of a CHECK or a foreign key | checks the rows | continue, and are checked anyway |
+| a new CHECK, NOT NULL or foreign key, unless it is NOT VALID | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |
 | a new unique index that is deferrable or has hashed keys | also copies the rows, and compares them | wait |
 """
@@ -30,8 +30,9 @@ from nodes.sql.values import types
 from txstore.errors import NotSupported
 
 _USING = re.compile(r"\busing\b", re.I)
+_PLAIN_CAST = re.compile(r'\balter\s+(?:column\s+)?("\w+"|\w+)\s+type\s+(\w+)\s+using\s+(?-i:\1)::\2\s*(,|;|$)', re.I)
 _VALIDATE = re.compile(r"\bvalidate\s+constraint\b", re.I)
-_CHANGES_DEFAULT = re.compile(r"\b(set|drop)\s+default\b", re.I)
+_CHANGES_DEFAULT = re.compile(r"(?<!on delete )(?<!on update )\b(set|drop)\s+default\b", re.I)
 _TOGETHER = "together with a new foreign key or sequence, or with VALIDATE CONSTRAINT: use separate requests"
 
 
@@ -51,7 +52,7 @@ class TablePass(msgspec.Struct, array_like=True):
     names: dict[int, str] | None = None
     sequences: list[TableDef] = []
     is_online: bool = False  # writers continue
-    validated: list[str] = []  # the names of CHECKs that were NOT VALID, which the pass checks again
+    validates: bool = False  # it checks a constraint that was NOT VALID
 
 
 class PassPlanner:
@@ -59,7 +60,8 @@ class PassPlanner:
 
     def __init__(self, diff: SchemaDiff, entries: Catalog, staged: dict[str, TableDef], shards: int) -> None:
         self._diff, self._entries, self._staged, self._shards = diff, entries, staged, shards
-        self._new_keys = [id for id in diff.of_kind(FOREIGN_KEY) if not diff.old_id(id)]
+        self._valid_keys = [id for id in diff.of_kind(FOREIGN_KEY) if diff.after[id].is_validated]
+        self._new_keys = [id for id in self._valid_keys if not diff.old_id(id)]
 
     def plan(self) -> list[TablePass]:
         """Returns the passes, beginning with those that let writers continue. Raises NotSupported."""
@@ -72,7 +74,9 @@ class PassPlanner:
         source, target = without_ddl(diff.old[id]), self._staged.get(id) or without_ddl(diff.new[id])
         staged = [self._staged[each] for each in diff.of_kind(INDEX, id) if each in self._staged]
         indexes = [each for each in staged if each.is_stored_index]
-        keys = [each for each in diff.of_kind(FOREIGN_KEY, id) if each in self._new_keys or self._converts(id)]
+        valid_keys = [each for each in self._valid_keys if diff.owner(each) == id]
+        keys = [each for each in valid_keys if each in self._new_keys or self._converts(id)]
+        validated = [each for each in valid_keys if each in diff.before and not diff.before[each].is_validated]
         sequences = [without_ddl(diff.new[at]) for at in diff.of_kind(SEQUENCE) if copies and at not in diff.before]
         may_overflow = not copies and len(target.columns) > len(source.columns) and may_exceed_page(target)
         checks_keys = self._new_keys or (diff.of_kind(FOREIGN_KEY, id) and any(map(_VALIDATE.search, diff.statements)))
@@ -81,12 +85,14 @@ class PassPlanner:
             self._refuse_converted_parents(id)
         found = [TablePass(source, target, indexes, names=names, is_online=True)] if indexes and not copies else []
         if copies or keys or may_overflow or self._is_stricter(id):
-            checks = [self._check(each, target) for each in keys]
-            found.append(TablePass(source, target, indexes if copies else [], checks, copies, names, sequences))
-        validated = self._validated_checks(id)
-        if not found and (validated or not all(map(diff.old_id, diff.of_kind(INDEX, id)))):
+            found.append(TablePass(source, target, indexes if copies else [], [], copies, names, sequences))
+        validates = bool(validated) or self._validates_check(id)
+        if not found and (validates or not all(map(diff.old_id, diff.of_kind(INDEX, id)))):
             found.append(TablePass(source, target, names=names, is_online=True))
-        return [msgspec.structs.replace(each, validated=validated) for each in found]
+        if found:
+            found[-1].checks = [self._check(each, target) for each in keys + validated]
+            found[-1].validates = validates
+        return found
 
     def _converts(self, id: str) -> bool:
         """Returns whether values of existing columns may change."""
@@ -115,11 +121,11 @@ class PassPlanner:
             if (old[number].not_null if number in old else each.before is not None)
         }
         is_required = any(each.not_null and number not in were_filled for number, each in new.items())
-        return is_required or any(each.id not in old_checks for each in diff.after[id].checks)
+        return is_required or any(each.is_validated and each.id not in old_checks for each in diff.after[id].checks)
 
-    def _validated_checks(self, id: str) -> list[str]:
+    def _validates_check(self, id: str) -> bool:
         valid = {each.id for each in self._diff.after[id].checks if each.is_validated}
-        return [each.name for each in self._diff.before[id].checks if not each.is_validated and each.id in valid]
+        return any(not each.is_validated and each.id in valid for each in self._diff.before[id].checks)
 
     def _names(self, id: str) -> dict[int, str]:
         if self._converts(id) and not self._keeps_texts(id):
@@ -136,12 +142,13 @@ class PassPlanner:
     def _refuse_converted_parents(self, id: str) -> None:
         """Nothing checks the children again, so the values that they refer to must stay as they are."""
         (old, new), diff = self._diff.columns(id), self._diff
-        for key in (diff.after[each] for each in diff.of_kind(FOREIGN_KEY) if each not in diff.before):
+        computes = any(_USING.search(_PLAIN_CAST.sub("", sql)) for sql in diff.statements)
+        for key in (diff.after[each] for each in self._valid_keys if each not in diff.before):
             for number in key.parent_numbers if str(key.tables[1]) == id else ():
                 kinds = {diff.names.type(str(each[number].type)) for each in (old, new)}
                 is_widened = kinds <= set(types.INTEGERS) and not new[number].is_generated
                 is_lossless = is_widened or not _is_converted(old[number], new[number])
-                if not is_lossless or any(map(_USING.search, diff.statements)):
+                if not is_lossless or computes:
                     message = f'converting a column that the foreign key "{key.short_name}" refers to: drop it first'
                     raise NotSupported(message)
 

@@ -42,7 +42,6 @@ from nodes.sql.schema import (
     TableOrigin,
 )
 from nodes.sql.sequences import definition_of
-from nodes.sql.text import has_not_valid
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
 from txstore.protocol.workload import SYSTEM_PREFIX
@@ -166,7 +165,6 @@ class DdlPlan(msgspec.Struct, array_like=True):
     needs_staging: bool = False
     passes: list[TablePass] = []
     unread_sequences: list[TableDef] = []
-    has_not_valid: bool = False
     narrowed_sequences: list[TableDef] = []
 
 
@@ -198,13 +196,7 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
     narrowed_sequences = [
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]
-    return DdlPlan(
-        commit,
-        changed,
-        passes=passes,
-        narrowed_sequences=narrowed_sequences,
-        has_not_valid=any(map(has_not_valid, request.statements)),
-    )
+    return DdlPlan(commit, changed, passes=passes, narrowed_sequences=narrowed_sequences)
 
 
 def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:

@@ -164,13 +164,21 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
 
 
 def new_children(check: ConstraintCheck, children: TableDelta) -> list[ConstraintCheck]:
-    """Returns checks like this one for the keys of the added rows."""
+    """Returns checks like this one for the keys of the added rows.
+
+    Under NOT VALID, a removed row does not prove that its parent exists. Then only a row that keeps its primary key is
+    spared, so that no orphan can move behind the pass of a VALIDATE CONSTRAINT."""
     key = check.constraint.detail
     assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
     for row in children.added if key.is_match_full else ():
         if len({row[at] is None for at in key.columns}) > 1:
             raise check.violation([row[at] for at in key.columns])
-    return check.with_keys(_only_in(sides_of(key, check.child, check.parent)[0], children.added, children.removed))
+    side, table = sides_of(key, check.child, check.parent)[0], children.table
+    if key.is_validated:
+        return check.with_keys(_only_in(side, children.added, children.removed))
+    before = {key_of(table, row): side.key_in(row) for row in children.removed}
+    changed = [row for row in children.added if before.get(key_of(table, row)) != side.key_in(row)]
+    return check.with_keys(_only_in(side, changed, []))
 
 
 def _only_in(side: ForeignKeySide, rows: list[Row], others: list[Row]) -> Tuples:

@@ -377,7 +377,8 @@ def _refuse_dependents(
         ):
             raise Untranslatable
         if isinstance(detail, schema.ForeignKeyDef):
-            sides = zip(entry.depends_on, (detail.columns, detail.parent_columns), (as_child, as_parent), strict=True)
+            checked = detail.columns + (() if detail.is_validated else table.primary_key)  # see `new_children`
+            sides = zip(entry.depends_on, (checked, detail.parent_columns), (as_child, as_parent), strict=True)
             if any(counts and name == table.name and set(columns) & set(changed) for name, columns, counts in sides):
                 raise Untranslatable
 

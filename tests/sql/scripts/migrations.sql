@@ -73,3 +73,13 @@ SELECT nextval('down') -- fails
 SELECT setval('down', -2, false)
 SELECT nextval('down')
 SELECT last_value, is_called FROM down
+-- Django widens a key with USING, and leaves the foreign keys of apps that the migration does not know.
+CREATE TABLE owners (id int PRIMARY KEY)
+CREATE TABLE pets (id int PRIMARY KEY, owner int REFERENCES owners)
+INSERT INTO owners VALUES (1)
+INSERT INTO pets VALUES (1, 1)
+ALTER TABLE "owners" ALTER COLUMN "id" TYPE bigint USING "id"::bigint + 1 -- refused
+ALTER TABLE "owners" ALTER COLUMN "id" TYPE bigint USING "id"::bigint
+DELETE FROM owners -- fails
+ALTER TABLE pets ADD friend bigint DEFAULT 1 UNIQUE REFERENCES owners ON DELETE SET DEFAULT
+SELECT * FROM pets
