@@ -209,13 +209,32 @@ def test_a_backfill_checks_the_values_that_the_rows_will_have(store: SchemaTestb
     assert store.query("ALTER TABLE g ALTER p SET EXPRESSION AS (id)") == REFUSED
 
 
-def test_not_valid_is_refused_if_it_would_have_to_spare_a_row(store: SchemaTestbed) -> None:
-    store.execute("UPDATE t SET b = NULL WHERE id = 9")
-    assert store.query("ALTER TABLE t ADD CHECK (a < 20) NOT VALID") == REFUSED
-    assert store.query("ALTER TABLE t ADD CHECK (a < 20)") == CHECK
-    assert store.query("ALTER TABLE t ADD FOREIGN KEY (a) REFERENCES p NOT VALID") == REFUSED
-    assert store.query("ALTER TABLE t ADD NOT NULL b NOT VALID") == REFUSED
-    store.execute("ALTER TABLE t ADD CHECK (a <= 20) NOT VALID")
+def test_writers_continue_beside_validate_but_cannot_move_an_orphan_behind_it(store: SchemaTestbed) -> None:
+    store.execute(
+        "CREATE TABLE c (tenant int, id int, p int, PRIMARY KEY (tenant, id))",
+        "INSERT INTO c SELECT 1, n, 1 + n / 30 * 8 FROM generate_series(1, 30) AS n",
+        "ALTER TABLE c ADD CONSTRAINT f FOREIGN KEY (p) REFERENCES p NOT VALID",
+    )
+    _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
+    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM c WHERE tenant = 1 AND id = 15 FOR UPDATE"])]), list)
+    validated = store.submit("ALTER TABLE c VALIDATE CONSTRAINT f")
+    assert isinstance(send(RUN, 2, [("schema", ["SELECT 1"])]), list)  # the pass runs meanwhile
+    store.execute("INSERT INTO c VALUES (1, 0, 2)")
+    assert store.query("UPDATE c SET id = -1 WHERE tenant = 1 AND id = 30") == FOREIGN_KEY
+    assert isinstance(send(COMMIT, 3, []), Reply)
+    assert validated().info.sqlstate == FOREIGN_KEY
+
+
+def test_validate_begins_again_if_its_constraint_is_replaced_after_the_pass(store: SchemaTestbed) -> None:
+    store.execute("ALTER TABLE t ADD CONSTRAINT c CHECK (a > 0) NOT VALID")
+    _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
+    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t"])]), list)
+    validated = store.submit("ALTER TABLE t VALIDATE CONSTRAINT c")
+    assert isinstance(send(RUN, 2, [("schema", ["SELECT 1"])]), list)  # the pass runs meanwhile
+    change = "ALTER TABLE t DROP CONSTRAINT c, ADD CONSTRAINT c CHECK (a > 1) NOT VALID"
+    assert isinstance(send(RUN, 3, [("schema", [change])]), list)
+    assert isinstance(send(COMMIT, 4, []), Reply)
+    assert validated().info.sqlstate == CHECK
 
 
 def test_a_backfill_gives_out_no_value_that_a_sequence_gives_again(store: SchemaTestbed) -> None:

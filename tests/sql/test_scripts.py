@@ -13,7 +13,16 @@ import pytest
 from tests.sql.differential import REFUSED, DatabasePair, difference
 from tests.support.tiers import long
 
-LONG_SCRIPTS = ("schema_changes", "migrations", "inline", "names", "edge_cases", "rare_types", "embedded_postgres")
+LONG_SCRIPTS = (
+    "schema_changes",
+    "migrations",
+    "inline",
+    "names",
+    "edge_cases",
+    "rare_types",
+    "embedded_postgres",
+    "not_valid",
+)
 SCRIPTS = sorted(Path(__file__).with_name("scripts").glob("*.sql"))
 
 

@@ -79,7 +79,8 @@ class PassPlanner:
         validated = [each for each in valid_keys if each in diff.before and not diff.before[each].is_validated]
         sequences = [without_ddl(diff.new[at]) for at in diff.of_kind(SEQUENCE) if copies and at not in diff.before]
         may_overflow = not copies and len(target.columns) > len(source.columns) and may_exceed_page(target)
-        checks_keys = self._new_keys or (diff.of_kind(FOREIGN_KEY, id) and any(map(_VALIDATE.search, diff.statements)))
+        has_validate = any(map(_VALIDATE.search, diff.statements))
+        checks_keys = self._new_keys or validated or (diff.of_kind(FOREIGN_KEY, id) and has_validate)
         names = self._names(id) if checks_keys or sequences or may_overflow or self._keeps_texts(id) else None
         if self._converts(id):
             self._refuse_converted_parents(id)

@@ -221,6 +221,18 @@ def test_a_migration_is_listed_with_its_rows_and_restored(source: Cluster, archi
     assert (state_of(source), source.execute("SELECT nextval('b_id_seq')").rows) == (before, [[3]])
 
 
+@pytest.mark.long
+def test_rows_that_not_valid_has_spared_are_restored(source: Cluster, archive: Archive) -> None:
+    run(source, "CREATE TABLE t (id int PRIMARY KEY, a int, b int)", "INSERT INTO t VALUES (1, -1, NULL)")
+    rules = ("CHECK (a > 0)", "NOT NULL b", "FOREIGN KEY (a) REFERENCES t")
+    run(source, *(f"ALTER TABLE t ADD {rule} NOT VALID" for rule in rules))
+    before = state_of(source)
+    dump.back_up(source, archive, ParallelJobs())
+    drop_everything(source)
+    restore_from(source, archive)
+    assert state_of(source) == before
+
+
 def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
     source: Cluster, target: Cluster, archive: Archive, command: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
