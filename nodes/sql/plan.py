@@ -155,6 +155,7 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
     key: TableDef
     child: int
     parent: int
+    may_have_orphans: bool = False
 
     @property
     def detail(self) -> ForeignKeyDef:

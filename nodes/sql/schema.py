@@ -125,7 +125,6 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
     has_action: bool
     timing: int
     compared_as: tuple[str, ...] = ()  # the parent's types by `references.expand_type`; older entries lack them
-    is_validated: bool = True  # otherwise children that are older than the key may lack their parents
 
 
 class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
@@ -204,6 +203,11 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def is_stored_index(self) -> bool:
         """Returns whether this is an index with rows of its own. That of a table's own key has none."""
         return isinstance(self.detail, IndexDef) and bool(self.detail.keys)
+
+    @property
+    def may_have_orphans(self) -> bool:
+        """Returns whether a foreign key is NOT VALID. These words in a name or a comment only cause needless checks."""
+        return " NOT VALID" in self.script
 
     @property
     def unbounded_key(self) -> list[int]:

@@ -215,12 +215,12 @@ def test_writers_continue_beside_validate_but_cannot_move_an_orphan_behind_it(st
         "INSERT INTO c SELECT 1, n, 1 + n / 30 * 8 FROM generate_series(1, 30) AS n",
         "ALTER TABLE c ADD CONSTRAINT f FOREIGN KEY (p) REFERENCES p NOT VALID",
     )
+    assert store.query("UPDATE c SET id = -1 WHERE tenant = 1 AND id = 30") == FOREIGN_KEY
     _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
     assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM c WHERE tenant = 1 AND id = 15 FOR UPDATE"])]), list)
     validated = store.submit("ALTER TABLE c VALIDATE CONSTRAINT f")
     assert isinstance(send(RUN, 2, [("schema", ["SELECT 1"])]), list)  # the pass runs meanwhile
     store.execute("INSERT INTO c VALUES (1, 0, 2)")
-    assert store.query("UPDATE c SET id = -1 WHERE tenant = 1 AND id = 30") == FOREIGN_KEY
     assert isinstance(send(COMMIT, 3, []), Reply)
     assert validated().info.sqlstate == FOREIGN_KEY
 

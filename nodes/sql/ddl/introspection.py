@@ -328,7 +328,5 @@ def foreign_key(obj: PgObject, child: MappedTable, parent: MappedTable, names: T
                 " give both the same type"
             )
     compared_as = tuple([foreign_keys.expand_type(parent.table.columns[at].type, names.field_types) for at in parents])
-    detail = schema.ForeignKeyDef(
-        columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as, obj.is_validated
-    )
+    detail = schema.ForeignKeyDef(columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as)
     return entry(obj, detail)

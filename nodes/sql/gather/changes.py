@@ -156,14 +156,15 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         if (children := changes.get(child.table.id)) is not None:
-            found += new_children(ConstraintCheck(context, reference.key, child, parent, b""), children)
+            check = ConstraintCheck(context, reference.key, child, parent, b"")
+            found += new_children(check, children, reference.may_have_orphans)
         if (parents := changes.get(parent.table.id)) is not None:
             lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
             found += ConstraintCheck(context, reference.key, child, parent, b"", REMOVED_PARENTS).with_keys(lost)
     return found
 
 
-def new_children(check: ConstraintCheck, children: TableDelta) -> list[ConstraintCheck]:
+def new_children(check: ConstraintCheck, children: TableDelta, may_have_orphans: bool = False) -> list[ConstraintCheck]:
     """Returns checks like this one for the keys of the added rows.
 
     Under NOT VALID, a removed row does not prove that its parent exists. Then only a row that keeps its primary key is
@@ -174,7 +175,7 @@ def new_children(check: ConstraintCheck, children: TableDelta) -> list[Constrain
         if len({row[at] is None for at in key.columns}) > 1:
             raise check.violation([row[at] for at in key.columns])
     side, table = sides_of(key, check.child, check.parent)[0], children.table
-    if key.is_validated:
+    if not may_have_orphans:
         return check.with_keys(_only_in(side, children.added, children.removed))
     before = {key_of(table, row): side.key_in(row) for row in children.removed}
     changed = [row for row in children.added if before.get(key_of(table, row)) != side.key_in(row)]

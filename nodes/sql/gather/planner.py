@@ -105,7 +105,7 @@ class GatherPlanner:
         plan.written = [self._table_index(table) for table in tables]
         for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
             child, parent = (self._table_index(entries.by_name[name]) for name in key.depends_on[:2])
-            plan.references.append(ForeignKeyRef(without_ddl(key), child, parent))
+            plan.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
 
     def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
         """A sequence that is named by `pg_get_serial_sequence` may be any one, and all are `loaded` then."""

@@ -377,7 +377,7 @@ def _refuse_dependents(
         ):
             raise Untranslatable
         if isinstance(detail, schema.ForeignKeyDef):
-            checked = detail.columns + (() if detail.is_validated else table.primary_key)  # see `new_children`
+            checked = detail.columns + (table.primary_key if entry.may_have_orphans else ())  # see `new_children`
             sides = zip(entry.depends_on, (checked, detail.parent_columns), (as_child, as_parent), strict=True)
             if any(counts and name == table.name and set(columns) & set(changed) for name, columns, counts in sides):
                 raise Untranslatable
