@@ -234,7 +234,7 @@ def test_validate_begins_again_if_its_constraint_is_replaced_after_the_pass(stor
     change = "ALTER TABLE t DROP CONSTRAINT c, ADD CONSTRAINT c CHECK (a > 1) NOT VALID"
     assert isinstance(send(RUN, 3, [("schema", [change])]), list)
     assert isinstance(send(COMMIT, 4, []), Reply)
-    assert validated().info.sqlstate == CHECK
+    assert validated().info.sqlstate == CHECK, validated()
 
 
 def test_a_backfill_gives_out_no_value_that_a_sequence_gives_again(store: SchemaTestbed) -> None:

@@ -180,6 +180,10 @@ class SchemaChanger:
 
     async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:
         """An index gets a new snapshot for each page, because filling it may take longer than history is kept."""
+        if backfill.is_online and backfill.validates and access.session.shards:
+            if backfill.indexes:  # internal transactions would wait for this transaction's own locks
+                raise table_changed()
+            backfill = replace(backfill, is_online=False)
         seq_states = [self._request.seq_states.get(each.name, initial(each)) for each in backfill.sequences]
         pages = TablePages(backfill.source, range(1, self._context.shards + 1), PAGE_ROWS)
         while pages.after:
