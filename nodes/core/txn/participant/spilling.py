@@ -138,6 +138,8 @@ class Spiller:
 
     def resume(self) -> None:
         """Continues the jobs whose entries are applied. An ended transaction waits for `tick` to undo rows."""
+        if self._state.has_unwritten_ddl:
+            return
         for txn, job in list(self._jobs.items()):
             count = self._state.spills_of(txn)
             is_cheap = not count or count in self._state.spilled[txn].ddl
@@ -147,6 +149,7 @@ class Spiller:
     def tick(self) -> None:
         """Undoes one spill of each transaction that has ended. Measured with three nodes on two cores: at full speed, a
         rollback takes half the time, but the p99 of other users' writes is 800 ms instead of 80."""
+        self.resume()  # the store may have been blocked
         for txn, job in self._jobs.items():
             if job.callback is None and 0 < self._state.spills_of(txn) == job.target_count:
                 self._advance(txn, job)

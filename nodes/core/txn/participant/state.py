@@ -137,6 +137,11 @@ class ShardState:
         spilled = self.spilled.get(txn)
         return 0 if spilled is None else spilled.count
 
+    @property
+    def has_unwritten_ddl(self) -> bool:
+        """Returns whether a blocked store lacks a spilled schema change, or has yet to undo one."""
+        return self._write_buffer.has_spilled_ddl
+
     def is_commit_group_of(self, txn: bytes) -> bool:
         return ids.commit_group_of(txn) == self.group
 
@@ -304,8 +309,8 @@ class WriteBuffer:
     """
 
     __slots__ = (
-        "_changes", "_images", "advances_watermarks", "ancestors", "ended", "has_ddl", "members", "outcomes",
-        "prepared", "rows",
+        "_changes", "_images", "advances_watermarks", "ancestors", "ended", "has_ddl", "has_spilled_ddl", "members",
+        "outcomes", "prepared", "rows",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -316,6 +321,7 @@ class WriteBuffer:
         self.rows: set[Resource] = set()
         self.ancestors: set[Resource] = set()  # the tables and key prefixes above `rows`
         self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
+        self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
         self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
         self._images = 0
@@ -336,7 +342,7 @@ class WriteBuffer:
         self._changes.append(entry)
         self._images += MAX_IMAGES
         self.rows.update([(table, b"") for table in spilled.tables])
-        self.has_ddl |= entry.number in spilled.ddl
+        self.has_spilled_ddl |= entry.number in spilled.ddl
 
     def publish(self, entry: EndTxn, has_ddl: bool) -> None:
         """Adds the commit of a transaction's spills."""
