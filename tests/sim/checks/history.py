@@ -228,11 +228,12 @@ def check_engine(shard: ShardModel, engine: SqliteEngine, name: str) -> None:
             require(not shard.current(table.id), "7 engines", f"{name}: rows of {table.name} are not in the file")
             continue
         key_at = table.primary_key
-        rows = list(execute(f'SELECT * FROM "{table.physical}"'))
+        columns = ", ".join(each.sql for each in table.columns)  # the file may also have gaps
+        rows = list(execute(f'SELECT _ts, {columns} FROM "{table.physical}"'))
         current = {tuple(row[i + 1] for i in key_at): row for row in rows}
         expected = {key: (ts, *row) for key, (ts, _, row) in shard.current(table.id).items() if row is not None}
         require(current == expected, "7 engines", f"{name}: rows of {table.name} differ from the log")
-        history = list(execute(f'SELECT * FROM "{table.physical}__history" ORDER BY _ts'))
+        history = list(execute(f'SELECT _ts, _end, {columns} FROM "{table.physical}__history" ORDER BY _ts'))
         by_key: dict[tuple[Any, ...], list[tuple[int, int, Any]]] = {}
         horizon = engine.watermarks.horizon
         require(horizon <= shard.watermarks.horizon, "10 history", f"{name}: its horizon is ahead of the log's")

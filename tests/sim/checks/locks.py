@@ -2,7 +2,7 @@
 
 *Invariants checked* (docs/architecture/14-invariants.md):
 - 11: a transaction holds a lock on each of its images from the evaluation until its end is applied, and X on
-  the tables of its spills until they are committed or undone.
+  the tables of its spills until they are committed or undone. A schema change is evaluated under X on its new names.
 - 13: an older transaction waits for a younger one-shot request only while that is in flight and is being wounded.
   Every waiter has a blocker, and no cycle of waits across shards lasts.
 
@@ -25,7 +25,8 @@ from nodes.core.txn.participant.active_txn import ABORTING, LOCKING, STATE_NAMES
 from nodes.core.txn.participant.execution import WOUND_AGAIN_TICKS, Participant
 from nodes.core.txn.participant.lock_planning import planned_locks
 from nodes.replicas.driver import Group
-from nodes.sql.schema import CATALOG_TABLE, TableDef
+from nodes.sql import keys
+from nodes.sql.schema import CATALOG_TABLE, TEXT, TableDef, as_change
 from tests.sim.checks.lock_tree import holds, is_prefix, lock_paths, may_write
 from tests.sim.checks.priorities import PriorityMonitor
 from tests.sim.checks.reference_model import require
@@ -98,10 +99,19 @@ class LockMonitor:
                         image.table == CATALOG_TABLE or may_write(held, image.table, path, keeps_key), LOCKS, message
                     )
                     self._count(participant, active, table, path)
+            self._check_names(name, participant, active)
             finish(active)
 
         participant.runner.evaluate = watched_evaluate  # type: ignore[method-assign]
         participant.finish = watched_finish  # type: ignore[method-assign]
+
+    def _check_names(self, name: str, participant: Participant, active: ActiveTxn) -> None:
+        for change in [as_change(each.ddl) for each in active.fragments if each.ddl is not None]:
+            old = {entry.name for id in change.ids if (entry := participant.state.engine.table(id))}
+            new = [each.name for each in change.put if not each.job_id and each.name not in old]
+            wanted = [((CATALOG_TABLE, keys.encode([TEXT], [each])), X) for each in new]
+            message = f"{name}: {active.txn.hex()} has not locked the names {new}"
+            require(holds(participant.locks.held_by(active.txn), wanted), LOCKS, message)
 
     def _count(self, participant: Participant, active: ActiveTxn, table: TableDef, path: list[bytes]) -> None:
         """Counts lock escalations of this writer, and the prefix locks that others hold meanwhile."""

@@ -32,7 +32,7 @@ from nodes.core.txn.entries import (
     decode_shard_entry,
 )
 from nodes.core.txn.messages import KeyBinding, KeyRecord
-from nodes.sql.schema import CATALOG_TABLE, Ddl, Image, TableDef, as_change
+from nodes.sql.schema import CATALOG_TABLE, Change, Ddl, Image, TableDef, as_change
 from tests.sim.checks.lock_tree import lock_paths, may_write
 from tests.sim.env.timeline import MS, Timeline
 from txstore.protocol import ids
@@ -55,6 +55,10 @@ FOREVER = 1 << 63
 Version = tuple[int, bytes, list[Any] | None]  # commit_ts, txn, row (None: deleted)
 
 
+def tables_of(spill: Spill) -> list[int]:
+    return [spill.images[0].table] if spill.ddl is None else spill.ddl.ids
+
+
 class ShardModel:
     """Interprets one shard's log entry by entry."""
 
@@ -69,6 +73,8 @@ class ShardModel:
         self.rows: dict[tuple[int, tuple[Any, ...]], list[Version]] = {}
         self.spills: dict[bytes, list[Spill]] = {}  # those that are neither committed nor undone
         self.watermarks = Watermarks()
+        self.version = 0  # of the catalog
+        self._replaced: dict[tuple[int, int], TableDef] = {}  # (table, version) -> the definition before it
 
     def apply(self, data: bytes) -> None:
         entry = decode_shard_entry(data)
@@ -117,17 +123,42 @@ class ShardModel:
 
     def _spill(self, entry: Spill) -> None:
         """Installs the rows at the spill's timestamp. The clients' answers show whether they stay hidden."""
-        table, label = entry.images[0].table, f"{self.group}: {entry.txn.hex()}"
+        locks, label = [(table, b"", X) for table in tables_of(entry)], f"{self.group}: {entry.txn.hex()}"
         require(entry.txn not in self.prepared, "4 atomicity", f"{label} spills after its prepare")
-        self._check_locks(CommitTxn(entry.txn, entry.images, [(table, b"", X)], [], entry.ts))
+        self._check_locks(CommitTxn(entry.txn, entry.images, locks, [], entry.ts))
         self.spills.setdefault(entry.txn, []).append(entry)
         self._install(entry.txn, entry.images, entry.ts)
+        if entry.ddl is not None:
+            self.model.on_spilled_version(entry.txn, entry.ddl.version)
+            self._define(entry.ddl, FOREVER)
 
     def _undo_spill(self, entry: UndoSpill) -> None:
         require(entry.txn not in self.prepared, "4 atomicity", f"{self.group} undoes the prepared {entry.txn.hex()}")
-        ts = self.spills[entry.txn].pop().ts
-        kept = {key: [version for version in versions if version[0] != ts] for key, versions in self.rows.items()}
+        spill = self.spills[entry.txn].pop()
+        kept = {key: [each for each in versions if each[0] != spill.ts] for key, versions in self.rows.items()}
         self.rows = {key: versions for key, versions in kept.items() if versions}
+        if spill.ddl is not None:
+            self._undo_ddl(spill.ddl)
+
+    def _undo_ddl(self, change: Change) -> None:
+        for id in change.dropped:
+            del self.dropped[id]
+        for table in change.put:
+            old = self._replaced.pop((table.id, table.version), None)
+            if old is None or old.job_id:
+                self.created.pop(table.id, None)
+            if old is None:
+                del self.tables[table.id]
+                continue
+            self.tables[table.id] = old
+            for key, (since, txn, row) in self.current(table.id).items():
+                self.rows[table.id, key][-1] = (since, txn, (row or [])[: len(old.columns)])
+
+    def _publish(self, txn: bytes, ts: int) -> None:
+        for id in [id for spill in self.spills.pop(txn, ()) for id in tables_of(spill)]:
+            for timestamps in (self.created, self.dropped):
+                if timestamps.get(id) == FOREVER:
+                    timestamps[id] = ts
 
     def _is_late(self, txn: bytes) -> bool:
         """Returns whether shards must ignore the id, because they may have forgotten its record."""
@@ -138,6 +169,8 @@ class ShardModel:
             return
         self._check_locks(entry)
         self.prepared[entry.txn] = entry
+        if isinstance(entry.ddl, Change) and not entry.ddl.ids:
+            self.model.reservations[entry.txn] = range(self.version + 1, entry.ddl.version + 1)
 
     def _unprepare(self, entry: UnprepareTxn) -> None:
         prepared, decided = self.prepared.pop(entry.txn, None), self.model.decisions.get(entry.txn)
@@ -180,13 +213,15 @@ class ShardModel:
             self.model.aborted_at_shard.add(entry.txn)
         self.outcomes[entry.txn] = (entry.commit, entry.commit_ts)
         if entry.commit:
-            self.spills.pop(entry.txn, None)
+            self._publish(entry.txn, entry.commit_ts)
             if prepared.ddl is not None:
                 self._define(prepared.ddl, entry.commit_ts)
             self._install(entry.txn, prepared.images, entry.commit_ts)
 
     def _define(self, ddl: Ddl, ts: int) -> None:
+        """`ts` is FOREVER for a spill."""
         change = as_change(ddl)
+        self.version = max(self.version, change.version)
         for id in change.dropped:
             require(id in self.tables and id not in self.dropped, "15 tables", f"{self.group} drops {id} twice")
             self.dropped[id] = ts
@@ -195,11 +230,19 @@ class ShardModel:
             is_newer = old is None or (old.version < table.version and table.id not in self.dropped)
             require(is_newer, "15 tables", f"{self.group}: table {table.id} is created twice")
             self.tables[table.id] = table
+            if old is not None:
+                self._replaced[table.id, table.version] = old
             if not table.job_id:
                 self.created.setdefault(table.id, ts)
             defaults = [column.missing_value for column in table.columns[len(old.columns) :]] if old else []
             for key, (since, txn, row) in self.current(table.id).items() if defaults else ():
                 self.rows[table.id, key][-1] = (since, txn, [*(row or ()), *defaults])
+        if self.group == "s0":
+            names = [each.name for each in self.live_tables()]
+            require(len(set(names)) == len(names), "15 tables", f"two entries have the same name: {names}")
+
+    def live_tables(self) -> list[TableDef]:
+        return [self.tables[id] for id in sorted(self.tables) if id not in self.dropped]
 
     def _check_locks(self, entry: PrepareTxn | CommitTxn) -> None:
         locks = {(table, key): mode for table, key, mode in entry.locks}
@@ -209,9 +252,9 @@ class ShardModel:
                 free = held is None or not CONFLICT[held][mode]
                 require(free, "11 locks", f"{self.group}: {entry.txn.hex()} and {other.txn.hex()} hold {table} {key!r}")
         for spill in [spill for spills in self.spills.values() for spill in spills]:
-            held = locks.get((spill.images[0].table, b""))
+            is_free = all((table, b"") not in locks for table in tables_of(spill))
             message = f"{self.group}: {entry.txn.hex()} locks a table with spills of {spill.txn.hex()}"
-            require(held is None or spill.txn == entry.txn, "11 locks", message)
+            require(is_free or spill.txn == entry.txn, "11 locks", message)
         for image in entry.images:
             if image.table == CATALOG_TABLE:
                 continue
@@ -279,6 +322,8 @@ class ReferenceModel:
         self.gc_watermarks: dict[str, int] = {}
         self.unacknowledged: set[bytes] = set()
         self.keys: dict[bytes, KeyRecord] = {}
+        self.reservations: dict[bytes, range] = {}  # the catalog versions that each transaction tried to reserve
+        self._reserved_for: dict[bytes, bytes] = {}  # such a transaction -> the one that uses its versions
         self.max_commit_ts = 0  # the largest commit_ts in any log
         self.constants = Constants()  # replaced by the run's constants
         self.timeline = Timeline()  # replaced by the run's timeline
@@ -380,6 +425,11 @@ class ReferenceModel:
         self.committed[txn] = ts
         self.committed_at[txn] = self.timeline.now
         self.participants[txn] = participants
+
+    def on_spilled_version(self, txn: bytes, version: int) -> None:
+        found = [each for each, versions in self.reservations.items() if version in versions and each in self.committed]
+        is_own = len(found) == 1 and self._reserved_for.setdefault(found[0], txn) == txn
+        require(is_own, "15 tables", f"{txn.hex()} has not reserved the version {version}")
 
     def is_younger(self, ts: int, age_ms: int, now: int = 0) -> bool:
         """Returns whether `ts` was issued less than `age_ms` before `now`, which defaults to the present.

@@ -1,0 +1,120 @@
+"""Schema changes within a transaction wait only for what they conflict with, and happen completely or not at all."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+from nodes.constants import Constants
+from tests.sim.checks.catalogs import check_settled
+from tests.sim.env.timeline import SECOND
+from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
+from tests.sim.simulation import Simulation
+from tests.sim.workloads.migrations import MigrationWorkload
+from tests.support.tiers import long
+from txstore.errors import StoreError
+from txstore.protocol.messages import COMMIT, ROLLBACK
+
+PROFILES = ("calm", "crash", "turnover", "partition", "mixed", "disk", "laggard", "network")
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("profile", [each if each == "crash" else long(each) for each in PROFILES])
+def test_random_migrations_happen_completely_or_not_at_all(seed: int, profile: str) -> None:
+    MigrationWorkload(seed, profile).run()
+
+
+@pytest.mark.long
+def test_random_migrations_end_in_every_way() -> None:
+    seen = sum((MigrationWorkload(seed, profile).run() for seed, profile in enumerate(PROFILES, 1)), Counter[str]())
+    assert seen.keys() >= {"committed", "rolled back", "back to a savepoint"}
+
+
+class Stage:
+    """A calm cluster whose table `t` has two rows."""
+
+    def __init__(self) -> None:
+        self.simulation = Simulation(7, "calm", constants=Constants())
+        self.cluster, self.client = self.simulation.cluster, SqlClient(self.simulation)
+        self.rows("CREATE TABLE t (id INT PRIMARY KEY)")
+        self.rows("INSERT INTO t VALUES (1), (2)")
+
+    def rows(self, sql: str) -> Any:
+        response = self.client.query(sql)
+        assert not isinstance(response, StoreError), response
+        return response.results[0].rows
+
+    def begin(self, node: int, *sqls: str) -> SqlTransaction:
+        txn = SqlTransaction(self.simulation, self.cluster.drivers()[node - 1])
+        for sql in sqls:
+            txn.rows(sql)
+        return txn
+
+
+@pytest.fixture
+def stage() -> Iterator[Stage]:
+    stage = Stage()
+    with closing(stage.cluster):
+        yield stage
+        check_settled(stage.simulation)
+
+
+def sqlstate(response: Any) -> str:
+    return response.info.sqlstate if isinstance(response, StoreError) else ""
+
+
+@pytest.mark.parametrize(("end", "state"), [(COMMIT, "42P07"), long(ROLLBACK, "")])
+def test_a_new_name_is_locked(stage: Stage, end: int, state: str) -> None:
+    first, second = stage.begin(2, "CREATE TABLE u (id INT)"), stage.begin(3)
+    second.blocked("ALTER TABLE t RENAME TO u")
+    first.call(end)
+    assert sqlstate(second.response()) == state
+    second.call(ROLLBACK if state else COMMIT)
+
+
+def test_what_a_new_entry_depends_on_can_be_written_but_not_dropped(stage: Stage) -> None:
+    txn = stage.begin(2, "CREATE VIEW v AS SELECT id FROM t")
+    stage.rows("INSERT INTO t VALUES (3)")
+    drop = stage.client.send("DROP TABLE t")
+    stage.cluster.run(SECOND // 2)
+    assert drop.response is None
+    txn.commit()
+    assert sqlstate(wait_for_response(stage.simulation, drop)) == "2BP01"
+
+
+@pytest.mark.long
+def test_a_change_is_planned_again_once_it_has_its_locks(stage: Stage) -> None:
+    """A view does not change its table's version, so no shard would refuse the first plan."""
+    first, second = stage.begin(2, "CREATE VIEW v AS SELECT id FROM t"), stage.begin(3)
+    second.blocked("DROP TABLE t CASCADE")
+    first.commit()
+    second.result()
+    second.commit()
+    assert stage.simulation.model.shards["s0"].live_tables() == []
+
+
+def test_unrelated_changes_and_snapshots_do_not_wait(stage: Stage) -> None:
+    """In the end, the transaction changes a table whose version is above those that it has reserved."""
+    txn = stage.begin(2, "ALTER TABLE t ADD a INT DEFAULT 5", "DELETE FROM t WHERE id = 1")
+    stage.rows("CREATE TABLE u (id INT)")
+    stage.begin(3, "ALTER TABLE u ADD a INT").commit()
+    assert stage.rows("SELECT * FROM t ORDER BY id") == [[1], [2]]
+    txn.rows("ALTER TABLE u ADD b INT")
+    txn.commit()
+    assert stage.rows("SELECT * FROM t LEFT JOIN u USING (id)") == [[2, 5, None, None]]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", [(2,), (1, 2, 3)])
+def test_a_crash_undoes_an_open_migration(stage: Stage, nodes: tuple[int, ...]) -> None:
+    stage.begin(2, "ALTER TABLE t ADD a INT", "UPDATE t SET a = id", "CREATE INDEX i ON t (a)", "TRUNCATE t", "TABLE t")
+    for node in nodes:
+        stage.cluster.crash(node)
+        stage.cluster.start(node)
+    check_settled(stage.simulation)
+    stage.begin(2, "ALTER TABLE t ADD a INT DEFAULT 8", "CREATE INDEX i ON t (a)").commit()
+    assert stage.rows("SELECT * FROM t WHERE a = 8 ORDER BY id") == [[1, 8], [2, 8]]
