@@ -328,12 +328,25 @@ def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
     assert all(isinstance(each, Reply) or each.info.retryable for each in answers)
 
 
-def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(store: SchemaTestbed) -> None:
-    """An older transaction holds back the change's last step on one shard, while another request takes the name."""
+@pytest.mark.long
+def test_a_change_in_its_last_step_keeps_its_name(store: SchemaTestbed) -> None:
+    """An older transaction holds back the change's last step on one shard, while another request wants the name."""
     _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
     change = store.submit("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
     store.until_backfilling()
     assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 1"])]), list)
+    other = store.submit("CREATE SEQUENCE i")
+    store.cluster.run(SECOND // 2)
+    assert [type(each) for each in (send(COMMIT, 2, []), change())] == [Reply, Reply]
+    assert (other().info.sqlstate, store.query("UPDATE t SET a = 1")) == ("42P07", UNIQUE)
+
+
+def test_a_change_that_has_nothing_left_to_do_commits_nothing_of_its_first_plan(store: SchemaTestbed) -> None:
+    """An older transaction holds up the backfill, while another request takes the name."""
+    _, send = begin_transaction(store.simulation, store.cluster.drivers()[1])
+    change = store.submit("CREATE UNIQUE INDEX IF NOT EXISTS i ON t (a)")
+    until(store.simulation, store.staged)
+    assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t WHERE id = 20 FOR UPDATE"])]), list)
     store.execute("CREATE SEQUENCE i")
     assert [type(each) for each in (send(COMMIT, 2, []), change())] == [Reply, Reply]
     assert store.query("UPDATE t SET a = 1", "SELECT count(*) FROM t WHERE a = 1") == [[20]]

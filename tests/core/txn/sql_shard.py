@@ -9,7 +9,7 @@ from nodes.core.txn.messages import PREPARE, Execute
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import Plan
-from nodes.sql.schema import TABLE, Fragment
+from nodes.sql.schema import CATALOG_TABLE, TABLE, TEXT, Fragment
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.core.txn.fakes import ShardReplica, execute
 from tests.storage.bank import commits, stopped_clock
@@ -56,7 +56,7 @@ class SqlShard(ShardReplica):
         """Formats the transaction's locks in key order, like `IX, SIX 1, IX 1 2, X 1 2 x`."""
         types = [self.table_def.columns[i].type for i in self.table_def.primary_key]
         found = []
-        for (_, key), mode in sorted(self.locks.held_by(txn).items()):
-            values = [str(value) for value in keys.decode(types, key)]
+        for (table, key), mode in sorted(self.locks.held_by(txn).items()):
+            values = [str(value) for value in keys.decode([TEXT] if table == CATALOG_TABLE else types, key)]
             found.append(" ".join([MODE_NAMES[mode], *values]))
         return ", ".join(found)
