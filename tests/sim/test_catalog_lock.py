@@ -39,9 +39,14 @@ def test_an_alter_table_that_waits_for_rows_holds_no_catalog_lock() -> None:
 
 
 @pytest.mark.parametrize(
-    "late", ["IF NOT EXISTS t (id INT PRIMARY KEY)", "other (id SERIAL PRIMARY KEY, u INT UNIQUE)"]
+    ("late", "is_committed"),
+    [
+        ("IF NOT EXISTS t (id INT PRIMARY KEY)", True),
+        ("other (id SERIAL PRIMARY KEY, u INT UNIQUE)", True),
+        ("other (id INT)", False),
+    ],
 )
-def test_an_outdated_create_table_leaves_the_table_alone_that_has_got_its_id(late: str) -> None:
+def test_an_outdated_create_table_leaves_the_table_alone_that_has_got_its_id(late: str, is_committed: bool) -> None:
     """It would otherwise wait for the transactions in that table, or abort the younger ones."""
     simulation = Simulation(7, "calm")
     with closing(simulation.cluster) as cluster:
@@ -50,9 +55,11 @@ def test_an_outdated_create_table_leaves_the_table_alone_that_has_got_its_id(lat
         leader = cluster.drivers()[0].gateway.host.leader_of("s0")
         behind = next(node for node in NODES if node != leader)
         cluster.network_faults.cut_logs = {(leader, behind, ids.group_code("s0"))}
-        wait_for_response(simulation, simulation.submit([("schema", ["CREATE TABLE t (id INT PRIMARY KEY)"])], leader))
+        create = "CREATE TABLE t (id INT PRIMARY KEY)"
+        if is_committed:
+            wait_for_response(simulation, simulation.submit([("schema", [create])], leader))
         _, send = begin_transaction(simulation, cluster.drivers()[NODES.index(leader)])
-        assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t"])]), list)
+        assert isinstance(send(RUN, 1, [("schema", ["SELECT * FROM t" if is_committed else create])]), list)
         outdated = simulation.submit([("schema", [f"CREATE TABLE {late}"])], behind, timeout_ms=2_000)
         cluster.run(SECOND // 2)
         cluster.network_faults.clear()
