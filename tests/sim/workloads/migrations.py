@@ -35,14 +35,15 @@ from txstore.protocol.requests import OpenTxnInfo, Reply, Statement
 
 NAMES, TIMEOUT_MS = "abcd", 1_500
 SQL = {
-    "create": "CREATE TABLE {table} (id SERIAL PRIMARY KEY, v INT)",
+    "create": "CREATE TABLE {table} (id SERIAL PRIMARY KEY, v INT, w INT DEFAULT 0)",
     "drop": "DROP TABLE {table}",
     "rename": "ALTER TABLE {table} RENAME TO {other}",
     "truncate": "TRUNCATE {table}",
     "add": "ALTER TABLE {table} ADD c{n} INT DEFAULT {n}",
     "remove": "ALTER TABLE {table} DROP {other}",
     "index": "CREATE INDEX i{n} ON {table} (v)",
-    "copy": "ALTER TABLE {table} ALTER v TYPE BIGINT USING v + 1",
+    # `w` has no indexes, because PostgreSQL would rebuild them in an order that depends on earlier runs.
+    "copy": "ALTER TABLE {table} ALTER w TYPE BIGINT USING w + 1",
     "increment": "ALTER SEQUENCE numbers INCREMENT {n}",
     "draw": "SELECT nextval('numbers')",
     "insert": "INSERT INTO {table} (id, v) VALUES ({n}, 0), (-{n}, 0)",
@@ -61,7 +62,7 @@ Actor = Generator[int | tuple[int, Callable[[Gateway, Any], None]], Any, Any]
 
 @dataclass
 class Table:
-    defaults: dict[str, int] = field(default_factory=lambda: {"id": 0, "v": 0})
+    defaults: dict[str, int] = field(default_factory=lambda: {"id": 0, "v": 0, "w": 0})
     rows: dict[int, dict[str, int]] = field(default_factory=dict)
     indexes: list[str] = field(default_factory=list)
 
@@ -105,7 +106,7 @@ class Step:
                 table.indexes.append(f"i{self.n}")
             case "copy" | "update":
                 for row in table.rows.values():
-                    row[self.other or "v"] += 1
+                    row[self.other or "w"] += 1
             case "insert":
                 table.rows |= {id: table.defaults | {"id": id} for id in (self.n, -self.n)}
             case "delete":
@@ -183,7 +184,7 @@ class MigrationWorkload:
         kind = "create" if len(tables) < 2 and "create" in kinds else rng.choice(kinds)
         name = rng.choice([*tables, *[each.table for each in earlier if each.table in tables]] or NAMES)
         free = rng.choice([each for each in NAMES if each not in tables] or NAMES)
-        added = list(tables.get(name, Table()).defaults)[2:]
+        added = list(tables.get(name, Table()).defaults)[3:]
         others = {"rename": [free], "remove": added or ["missing"], "update": ["v", *added[-1:]]}.get(kind, [""])
         return Step(kind, free if kind == "create" else name, next(self._numbers), rng.choice(others))
 
