@@ -28,9 +28,14 @@ PLANNED: dict[str, list[str]] = {
     "stored": [
         "CommitTxn.rows: ListType.0: ShardRows.scanned is new",
         "OutcomeRecord.rows: ListType.0: ShardRows.scanned is new",
+        "PrepareTxn.ddl: AddColumns.table: TableDef.gaps is new",
+        "PrepareTxn.ddl: Change.put: VarTupleType.0: TableDef.gaps is new",
+        "PrepareTxn.ddl: CreateTable.table: TableDef.gaps is new",
         "PrepareTxn.is_tentative is new",
         "PrepareTxn.rows: ListType.0: ShardRows.scanned is new",
         "RecoveryPoint is new",
+        "Spill.ddl is new",
+        "TableDef.gaps is new",
         "UnprepareTxn is new",
     ],
 }

@@ -131,6 +131,7 @@ def test_an_encrypted_archive_in_s3_outlasts_its_cluster(
         lost.kill(1)
         lost.wait_ready()
         commit_and_wait(source, archive, fill)
+        commit_and_wait(source, archive, "COMMENT ON TABLE notes IS 'the head is now beyond the rows'")
         second.kill()
     drop_everything(client)
     assert restore_from(client, archive).rows == 3_000
