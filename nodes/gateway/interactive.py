@@ -30,7 +30,7 @@ from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.executor import Executor
-from nodes.gateway.execution.multi_step import last_steps
+from nodes.gateway.execution.multi_step import CANCELLED, last_steps
 from nodes.gateway.execution.schema_changes import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
@@ -314,8 +314,8 @@ class InteractiveTxn:
             info = result.info
             info.transaction = info.transaction or self.id
             self._host.trace.end(self.record, ABORTED if cause else UNDECIDED, code=info.code, cause=info.message)
-            if self._task is not None:
-                self._task.cancel(result)
+            if self._task is not None:  # after any other error, an internal transaction would run again
+                self._task.cancel(Unavailable("the transaction has ended", sqlstate=CANCELLED))
         if cause:
             self._host.counts.abort(cause)
         seconds = (self.record.ended_us - self.record.begun_us) / 1e6

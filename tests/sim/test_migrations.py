@@ -12,7 +12,7 @@ import pytest
 from nodes.constants import Constants
 from tests.sim.checks.catalogs import check_settled
 from tests.sim.env.timeline import SECOND
-from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
+from tests.sim.scripting import SqlClient, SqlTransaction, until, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.migrations import MigrationWorkload
 from tests.support.tiers import long
@@ -95,6 +95,16 @@ def test_a_change_is_planned_again_once_it_has_its_locks(stage: Stage) -> None:
     second.result()
     second.commit()
     assert stage.simulation.model.shards["s0"].live_tables() == []
+
+
+def test_a_rollback_also_ends_the_reservation_of_versions(stage: Stage) -> None:
+    txn, gateway = stage.begin(2), stage.cluster.drivers()[1].gateway
+    txn.start("CREATE TABLE u (id INT)")
+    until(stage.simulation, lambda: gateway.attempts.sessions)
+    (running,) = gateway.interactive.open.values()
+    txn.call(ROLLBACK)
+    stage.cluster.run(SECOND // 2)
+    assert running._task._running is None
 
 
 def test_unrelated_changes_and_snapshots_do_not_wait(stage: Stage) -> None:

@@ -29,6 +29,11 @@ def is_denied(client: Cluster, *statements: Statement) -> bool:
     return False
 
 
+def test_a_library_statement_cannot_keep_a_reserved_name_locked(alice: Cluster) -> None:
+    with pytest.raises(BadRequest, match="permission denied"), alice.transaction() as txn:
+        txn.submit([Statement("CREATE TABLE txstore_new (id INT)", is_internal=True)])
+
+
 @pytest.mark.parametrize(
     "sql",
     [

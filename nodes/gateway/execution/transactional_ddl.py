@@ -119,7 +119,8 @@ class _TxnSchemaChanger(SchemaChanger):
     """Runs one statement. Its staged entries and its passes belong to the transaction, which locks their tables."""
 
     def __init__(self, txn: TransactionalDdl, statement: Statement, deadline: int, now_us: int) -> None:
-        super().__init__(txn.gateway, [statement], txn.user, deadline, now_us)
+        # Not even a library may keep a reserved name locked for its user.
+        super().__init__(txn.gateway, [replace(statement, is_internal=False)], txn.user, deadline, now_us)
         self._txn = txn
         self._sequences = txn.sequences
         self._request.empty_tables = txn.catalog.empty_tables(txn.written)
