@@ -97,7 +97,8 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 
 # The nodes run interpreted, so that the verdict does not depend on an earlier `make compiled`.
 # Collecting the tests caches their bytecode on the core that mypy leaves idle. Otherwise each worker would compile them.
-test: packages venv
+test:
+	@$(MAKE) --no-print-directory -j 2 packages venv
 	$(PYTEST) --collect-only $(ARGS) >/dev/null 2>&1 & $(MAKE) --no-print-directory check; checked=$$?; wait; exit $$checked
 	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long" $(ARGS)
 

@@ -195,6 +195,7 @@ def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer
     assert printed == [*[row] * 20, "id int8", "at timestamptz", "n numeric"]
 
 
+@pytest.mark.long
 def test_django_migrates_inspects_and_dumps(server: SqlServer) -> None:
     env = {"SHOP_PORT": str(server.port), "SHOP_PASSWORD": server.web.password}
     manage("migrate", "--run-syncdb", **env)

@@ -188,7 +188,8 @@ def test_creating_a_table_reaches_the_catalog_and_every_shard(ledger):
     assert (1, b"", "X") in [(lock.table, lock.key, lock.mode) for part in parts.pop("s0") for lock in part.locks]
     for (part,) in parts.values():
         assert {entry.name for entry in part.ddl.put} == {"more", "more_pkey"}
-        assert {(lock.table, lock.mode) for lock in part.locks} == {(entry.id, "X") for entry in part.ddl.put}
+        entries, names = [(entry.id, "X") for entry in part.ddl.put], [(1, "IX"), (1, "X"), (1, "X")]
+        assert [(lock.table, lock.mode) for lock in part.locks] == entries + names
 
 
 def test_a_select_without_table_asks_one_shard_and_locks_nothing(ledger):

@@ -236,6 +236,7 @@ def test_each_row_is_loaded_once_although_nodes_die_and_the_load_is_repeated(
 # -- the command line and REST
 
 
+@pytest.mark.long
 def test_the_examples_of_the_page_work(
     web: WebServer, local_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -218,6 +218,7 @@ def test_a_cluster_rejects_a_node_that_lacks_its_formats(tmp_path: Path) -> None
         assert "upgrade this node" in (cluster.data_dir(2) / "log").read_text()
 
 
+@pytest.mark.long
 def test_a_node_refuses_data_of_a_newer_version_and_keeps_it(tmp_path: Path) -> None:
     with running_cluster(tmp_path / "cluster", **SINGLE_NODE) as cluster:
         cluster.stop(1)

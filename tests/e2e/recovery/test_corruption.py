@@ -82,6 +82,7 @@ def test_a_node_whose_stores_are_damaged_gets_them_from_the_others(
         assert read_all(operator) == NOTES
 
 
+@pytest.mark.long
 def test_a_corrupt_byte_in_a_leaders_store_never_reaches_a_client(cluster: LocalCluster) -> None:
     """Other writes to the file make the node reread its pages from the disk."""
     with cluster.client() as client:

@@ -56,6 +56,7 @@ def counter_values(client: Cluster) -> set[int]:
     return {value for _, value in client.query(bank.READ_COUNTERS)}
 
 
+@pytest.mark.long
 def test_a_node_that_was_away_for_longer_than_logs_are_kept_installs_snapshots(cluster: LocalCluster) -> None:
     last_slots = {group: replica["last_slot"] for group, replica in replicas_of(cluster, 3).items()}
     cluster.kill(3)
@@ -151,6 +152,7 @@ def is_serving(client: Cluster) -> bool:
         return False
 
 
+@pytest.mark.long
 def test_no_unused_store_file_remains(cluster: LocalCluster) -> None:
     def unused(node: int) -> list[str] | None:
         folder: Path = cluster.data_dir(node) / "data" / "engines"

@@ -216,6 +216,7 @@ def test_the_status_is_printed(web: WebServer) -> None:
     assert "none" not in printed
 
 
+@pytest.mark.long
 def test_a_rotated_token_is_refused_at_once(web: WebServer, apis: dict[str, ApiClient], data_dir: DataDir) -> None:
     for _ in range(3):
         old = ApiClient(web.address, data_dir.api_token())
