@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from txstore.errors import DID_NOT_HAPPEN, StoreError, TooLarge
+from txstore.errors import DID_NOT_HAPPEN, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import Column
@@ -148,9 +148,8 @@ class ProtocolHandler:
             session.mark_active(command)
             if at:
                 session.start_timeouts()
-            if at == tail and self._can_batch(parsed[at:]):
-                session.check_not_failed(command)
-                for rows in await session.transactions.run_batch(parsed[at:]):
+            if at == tail and self._can_batch(parsed[at:]) and (results := await self._try_batch(parsed[at:])):
+                for rows in results:
                     self._complete(rows, await self._send_rows(rows))
                 return
             if len(parsed) > 1 and (command.tag == "VACUUM" or command.is_concurrent):
@@ -164,6 +163,16 @@ class ProtocolHandler:
             count = await self._send_rows(rows)
             await (self._end_implicit_block() if at == len(parsed) - 1 else session.retries.yield_control())
             self._complete(rows, count)
+
+    async def _try_batch(self, parsed: Sequence[SqlCommand]) -> list[ResultSet]:
+        """Returns [] for schema changes that the store cannot plan together. One by one, they take much longer."""
+        self._session.check_not_failed(parsed[0])
+        try:
+            return await self._session.transactions.run_batch(parsed)
+        except NotSupported:
+            if parsed[0].kind != DDL or self._session.settings[guc.IDEMPOTENCY_KEY]:
+                raise
+        return []
 
     async def _split(self, text: str) -> tuple[Sequence[SqlCommand], int]:
         """Returns the commands, and the memory that must be reserved for them before anything is awaited."""
@@ -179,12 +188,14 @@ class ProtocolHandler:
 
     def _can_batch(self, parsed: Sequence[SqlCommand]) -> bool:
         """Returns whether these last statements of a query can be one request. It takes locks, so
-        reads and schema changes take part only if an idempotency key requires that."""
+        reads take part only if an idempotency key requires that."""
         kinds = {each.kind for each in parsed}
-        has_idempotency_key = kinds != {READ} and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
-        if len(parsed) == 1 or self._session.transactions.has_begun or not (kinds == {WRITE} or has_idempotency_key):
+        if len(parsed) == 1 or self._session.transactions.has_begun or len(parsed) > MAX_BATCH_STATEMENTS:
             return False
-        return len(parsed) <= MAX_BATCH_STATEMENTS and not any(map(self._may_fail_encoding, parsed))
+        if kinds == {DDL}:
+            return not any(each.is_concurrent for each in parsed)
+        has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
+        return (kinds == {WRITE} or has_idempotency_key) and not any(map(self._may_fail_encoding, parsed))
 
     def _may_fail_encoding(self, command: SqlCommand) -> bool:
         """Returns whether the client's encoding can make the command fail after it has run."""
