@@ -26,7 +26,7 @@ from tests.support.waiting import eventually
 from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
 
-MAX_MEMORY_MB = 90
+MAX_MEMORY_MB = 110  # measured for the worker: 85 at rest, and 98 with Redis after a self-check
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
 
