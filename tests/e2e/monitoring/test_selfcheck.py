@@ -137,7 +137,7 @@ def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Bro
     window.context.close()
 
 
-@pytest.mark.long
+@pytest.mark.alone  # a run lasts some seconds, so a busy machine tries fewer interleavings
 @pytest.mark.parametrize(
     ("bug", "workloads"),
     [

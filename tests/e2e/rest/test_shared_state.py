@@ -227,6 +227,12 @@ def test_a_change_that_the_store_does_not_take_changes_nothing(first):
     first("store._options, store._refresh_at = {}, 0; follower.change(int)")
 
 
+def test_a_long_copy_is_not_mistaken_for_a_silent_store(first):
+    first("import contextlib, txstore.errors; follower.change(lambda: None)")
+    first("with follower._lock, contextlib.suppress(txstore.errors.Unavailable): follower._refresh(0.01)")
+    assert first("follower.remote.is_silent") is False
+
+
 @pytest.mark.long
 def test_thousands_of_tokens_and_concurrent_writers_on_both_hosts(first, second, web):
     token = new_user(first, "grace")

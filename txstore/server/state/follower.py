@@ -81,7 +81,7 @@ def _refresh(timeout_s: float) -> None:
         return
     called_at = time.monotonic()
     if not _lock.acquire(timeout=timeout_s):
-        remote.is_silent = True
+        remote.is_silent = remote.asked_at <= called_at  # otherwise another thread is only busy copying
         raise Unavailable("This needs the store, so nothing was changed; try again when it serves.")
     try:
         if _current_at < called_at:

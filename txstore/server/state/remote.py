@@ -6,6 +6,8 @@ restore or a recovery has put older rows back.
 *Invariant*: a write replaces the head in the same transaction, and happens only if it has seen the newest one.
 """
 
+import math
+import time
 from typing import NamedTuple
 
 import msgspec
@@ -30,6 +32,8 @@ _INSERT = f"INSERT INTO {TABLE} SELECT * FROM unnest($1::text[], $2::text[], $3:
 
 is_silent = False
 """The store has not answered this process's last attempt to follow it."""
+asked_at = math.inf
+"""Since this time of the monotonic clock, no read of the head has been answered."""
 
 
 def read_timeout_s() -> float:
@@ -56,7 +60,9 @@ class Snapshot:
     """Reads the table at one time. `head` is empty if no host has filled it yet. All calls may raise StoreError."""
 
     def __init__(self, timeout_s: float) -> None:
+        global asked_at
         self.head: Head = {}
+        asked_at = min(asked_at, time.monotonic())
         try:
             reply = store.cluster().submit(Request([Statement(_READ_HEAD)], round(timeout_s * 1000)))
         except StoreError as error:
@@ -64,7 +70,7 @@ class Snapshot:
                 raise
             store.cluster().execute(_CREATE, timeout=CREATE_TIMEOUT_S)
             return
-        self._ts = reply.ts
+        self._ts, asked_at = reply.ts, math.inf
         for (text,) in reply.results[0].rows:
             self.head = decode(text)
 
