@@ -87,7 +87,9 @@ def test_spills_change_no_answer_and_no_snapshot(seed: int, offset: int, monkeyp
     monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", offset % 2)
     monkeypatch.setattr(spilling, "SPILL_ROWS", offset // 2 % 2)
     pair = ShardPair(random.Random(seed + offset))
-    for number in range(1, 9):
+    for number in range(1, 200):
         pair.transaction(new_id(number, "c1"))
+        if number >= 8 and pair.shards[0].slot > pair.shards[1].slot:  # with some seeds, the first ones spill nothing
+            break
     assert pair.snapshots(pair.shards[0]) == pair.snapshots(pair.shards[1])
     assert pair.shards[0].slot > pair.shards[1].slot

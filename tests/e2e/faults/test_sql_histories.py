@@ -98,7 +98,11 @@ class Workload:
 @pytest.mark.long
 @pytest.mark.fuzz
 def test_histories_are_strictly_serializable_under_kills_pauses_and_partitions(tmp_path: Path, seed: int) -> None:
-    with faulty_cluster(tmp_path) as cluster, SqlServer(cluster) as server, ThreadPoolExecutor(CLIENTS) as pool:
+    with (
+        faulty_cluster(tmp_path) as cluster,
+        SqlServer(cluster, TXSTORE_NODES_AT=",".join(cluster.addresses.values())) as server,  # proxies are for nodes
+        ThreadPoolExecutor(CLIENTS) as pool,
+    ):
         with server.connect() as connection:
             connection.execute(SCHEMA)
             connection.execute(f"INSERT INTO lists SELECT n, n FROM generate_series(0, {KEYS}) n")
