@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.sql.differential import StoreClient
-from tests.sql.test_feeds import ROWS, replayed, write
+from tests.sql.followed_table import ROWS, replayed, write
 from tests.support.backups import restore_from, start_log
 from tests.support.waiting import eventually
 from txstore.server.backups.archive import Archive

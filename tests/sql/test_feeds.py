@@ -7,32 +7,13 @@ from typing import Any
 import pytest
 
 from tests.sql.differential import StoreClient
-from tests.support.feeds import Replay
+from tests.sql.followed_table import ROWS, replayed, write
 from tests.support.tiers import long
-from txstore.protocol.feed import RowChange
 
-ROWS = "INSERT INTO t SELECT g, g FROM generate_series(1, 6) AS g"
 UPSERT = "INSERT INTO t SELECT g, 0 FROM generate_series(8, 1, -1) AS g ON CONFLICT (id) DO UPDATE SET n = t.n + 1"
 MERGE = """MERGE INTO t USING generate_series(9, 1, -1) AS g ON id::int = g WHEN MATCHED AND g < 3 THEN DELETE
     WHEN MATCHED THEN UPDATE SET n = -n WHEN NOT MATCHED THEN INSERT VALUES (g, g)"""
 SWAP = ["UPDATE t SET id = id::int + 100", "UPDATE t SET id = 107 - id::int"]
-
-
-def write(store: StoreClient, *sqls: str) -> int:
-    return store.client.execute_many([(sql, ()) for sql in sqls]).commit_ts
-
-
-def replayed(store: StoreClient, start: int, limit: int = 1_000) -> list[RowChange]:
-    """Returns the changes, which must give the table's rows."""
-    replay, page = Replay("id"), None
-    while page is None or page.has_more:
-        replay.add(page := store.client.changes("t", start if page is None else page.position, limit=limit))
-        assert len(page.changes) <= limit
-    assert {id: list(row.values()) for id, row in replay.rows.items()} == {
-        row[0]: row for row in store.execute("SELECT * FROM t").rows
-    }
-    assert all(each.before["id"] == each.after["id"] for each in replay.changes if each.before and each.after)
-    return replay.changes
 
 
 @pytest.fixture

@@ -12,13 +12,10 @@ from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, Spill,
 from nodes.core.txn.messages import CONFIRM, ENDED, PREPARE, TIMED_OUT, WOUNDED, Outcome, Refused, StepResponse, Voted
 from nodes.core.txn.participant import spilling
 from nodes.sql.schema import Fragment, Image, Lock
-from tests.core.txn.fakes import ShardReplica, execute, new_id, select, step_of, update
-from tests.storage.bank import history, rows_at, rows_now
+from tests.core.txn.fakes import execute, select, step_of, update
+from tests.core.txn.spilling_shard import BEFORE, OLDER, TABLE, TXN, YOUNGER, SpillingShard, assert_undone
+from tests.storage.bank import history, rows_at
 from txstore.errors import ReplicaStopped, Unavailable
-
-TXN, OLDER, YOUNGER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
-BEFORE = [[1, 100, None], [2, 200, None]]
-TABLE = (2, b"")
 
 
 @pytest.fixture(autouse=True)
@@ -35,33 +32,6 @@ def inserts(*accounts: int) -> Fragment:
     return writes("INSERT INTO t2_1 (id) VALUES " + ", ".join(f"({account})" for account in accounts))
 
 
-class SpillingShard(ShardReplica):
-    """Runs the steps of TXN. The oracle counts up from 20."""
-
-    ts = 20
-
-    def drain(self) -> list[Any]:
-        """Answers the oracle and applies entries until nothing is in flight. Returns the entries."""
-        applied = self.apply()
-        while self.host.timestamp_waiters:
-            self.ts += 1
-            self.host.answer_timestamp(self.ts)
-            applied += self.apply()
-        return applied
-
-    def step(self, number: int, *fragments: Fragment, **options: Any) -> list[Any]:
-        self.receive(step_of(TXN, number, *fragments, **options))
-        return self.drain()
-
-    def undo(self) -> None:
-        while self.machine.state.spilled:
-            self.advance(1)
-            self.drain()
-
-    def successor(self) -> SpillingShard:
-        return SpillingShard(self.engine, 2, True, self.log)
-
-
 @pytest.fixture
 def shard() -> SpillingShard:
     """TXN has changed both accounts and added 3 and 4. Its second step has spilled that, at 21 and 22."""
@@ -70,13 +40,6 @@ def shard() -> SpillingShard:
     assert [type(entry) for entry in shard.step(2, select(1), select(3))] == [Spill, Spill]
     assert [reply.rows[-1].rows for reply in shard.host.take_sent(StepResponse)] == [[], [[3, 7]]]
     return shard
-
-
-def assert_undone(shard: SpillingShard) -> None:
-    shard.undo()
-    assert (rows_now(shard.engine), history(shard.engine)) == ([[*row, 10] for row in BEFORE], [])
-    assert (shard.engine.spilled(), shard.locks.held_by(TXN)) == ({}, {})
-    assert not list(shard.engine._main.execute("SELECT 1 FROM engine_hidden UNION SELECT 1 FROM engine_spills"))
 
 
 def commit(shard: SpillingShard, number: int, commit_ts: int = 50) -> PrepareTxn:
