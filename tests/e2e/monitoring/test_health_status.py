@@ -73,7 +73,7 @@ class HealthPoller:
 
     def page(self, path: str) -> HealthView:
         text = self._observer.admin.get(path)
-        (state,) = re.findall(r'data-state="(\w+)"', text)
+        (state,) = re.findall(r'class="tx-health [^"]*" data-state="(\w+)"', text)
         return HealthView(state, frozenset(map(html.unescape, re.findall(r'class="tx-words">([^<]*)<', text))))
 
 
