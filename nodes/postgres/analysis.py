@@ -1,7 +1,7 @@
 """Has PostgreSQL analyse a text, and makes its plan from the typed trees that PostgreSQL prints.
 
 It refuses statements that depend on where and how PostgreSQL stores rows, because they are there only briefly.
-It reads the typed tree, which includes views and defaults. setup.sql takes care of the functions about the server.
+It reads the typed tree, which includes views and defaults. setup/ takes care of the functions about the server.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ Cells = list[list[bytes | None]]
 _CLASSES: dict[str, type[StoreError]] = {
     "0A": NotSupported, "23": ConstraintViolation, "44": ConstraintViolation, "53": TooLarge, "54": TooLarge,
 }  # fmt: skip
-# setup.sql denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
+# setup/ denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
 _DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"

@@ -93,7 +93,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             finally:
                 database.roll_back()
                 if identifiers & {"type", "domain"} and database.connection.is_open:
-                    # In the cached plans of setup.sql, a call may have become a cast to a type that is gone now.
+                    # In the cached plans of setup/, a call may have become a cast to a type that is gone now.
                     database.connection.send("DISCARD PLANS")
             identifiers |= taken
 

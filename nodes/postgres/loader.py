@@ -47,7 +47,7 @@ class FetchedRow(NamedTuple):
 
 
 def set_clock_sql(now_us: int, session: str, statement_us: int = 0) -> str:
-    """Returns the statements that set what the functions for the clock and the session show (setup.sql)."""
+    """Returns the statements that set what the functions for the clock and the session show (setup/)."""
     now, statement = (datetimes.timestamptz_to_text(each) for each in (now_us, max(now_us, statement_us)))
     times = f"SET LOCAL txstore.now = '{now}'; SET LOCAL txstore.statement_time = '{statement}'"
     return f"{times}; SET LOCAL txstore.session = {quote_literal(session or '{}')}"

@@ -1,6 +1,6 @@
 """Rewrites the parts of a statement for which PostgreSQL would use its own clock or its own session.
 
-setup.sql can replace functions, but neither keywords such as CURRENT_DATE nor literals such as 'now'.
+setup/ can replace functions, but neither keywords such as CURRENT_DATE nor literals such as 'now'.
 """
 
 from __future__ import annotations
@@ -144,7 +144,7 @@ def time_parameter(connection: PostgresConnection, type: str, value: str) -> str
 
 
 def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> list[tuple[Token, str]]:
-    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup.sql adds `date(text)`."""
+    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup/ adds `date(text)`."""
     edits = []
     for node in tree.walk(query):
         if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":

@@ -95,7 +95,7 @@ class Statement(msgspec.Struct, array_like=True):
     search path is empty, so every name needs its schema. `times` says how it reads and shows times.
 
     `now_us` and `statement_us` are the times at which its transaction and it began. The gateway chooses those that
-    are 0. `session` is a JSON object of what the SQL session's functions show (nodes/postgres/setup.sql).
+    are 0. `session` is a JSON object of what the SQL session's functions show (nodes/postgres/setup/).
     """
 
     sql: str

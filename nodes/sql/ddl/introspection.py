@@ -1,4 +1,4 @@
-"""Turns the embedded database's description of an object (nodes/postgres/setup.sql) into an entry of the catalog.
+"""Turns the embedded database's description of an object (nodes/postgres/setup/) into an entry of the catalog.
 
 The entries that are made here have no id and no version yet.
 """
