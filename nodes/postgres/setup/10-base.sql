@@ -630,9 +630,3 @@ ELSIF kind = 'schema' THEN RETURN json_build_object('sql_name', id::regnamespace
 END IF;
 RETURN json_build_object('refused', 'partitioning, or a range type of your own');
 END $$;
-
--- This comes last. The privileges above count as the initial ones, or else pg_dump would carry them to other servers.
-INSERT INTO pg_init_privs SELECT oid, tableoid, 0, 'i'::"char", proacl FROM pg_proc
-        WHERE proacl IS NOT NULL AND (oid, tableoid) NOT IN (SELECT objoid, classoid FROM pg_init_privs)
-    UNION ALL SELECT oid, tableoid, 0, 'i', relacl FROM pg_class
-        WHERE relacl IS NOT NULL AND (oid, tableoid) NOT IN (SELECT objoid, classoid FROM pg_init_privs);
