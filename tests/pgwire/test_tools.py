@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import os
+import re
 import subprocess
 import sys
 from decimal import Decimal
@@ -76,6 +77,21 @@ def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
     script = "".join(code for code, _ in examples(ROOT / "docs" / "how-to/connecting.md", "sql"))
     output = run("psql", "-At", "-v", "ON_ERROR_STOP=1", env=server.environment(), stdin=f"{script}TABLE wallets")
     assert {"committed", "1|89", "2|111"} <= set(output.splitlines())
+
+
+def test_what_is_listed_as_unsupported_is_refused(connection: psycopg.Connection) -> None:
+    def sqlstate(sql: str) -> str | None:
+        try:
+            connection.execute(sql)
+        except psycopg.Error as error:
+            return error.sqlstate
+        return ""
+
+    page = (ROOT / "docs" / "reference/unsupported.md").read_text()
+    blocks = re.findall(r"^```sql( refused)?\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    expected = [(sql, "0A000" if mark else "") for mark, text in blocks for sql in text.splitlines()]
+    assert [(sql, found) for sql, state in expected if (found := sqlstate(sql)) != state] == []
+    connection.execute("DROP TABLE things CASCADE")
 
 
 @pytest.mark.long
