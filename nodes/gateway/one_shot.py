@@ -255,7 +255,7 @@ class OneShotRequest:
         If this node's catalog is older than `ts`, the shards refuse the plans, as they do for any other read."""
         plan = partial(self._gateway.statements.plan, self.request.statements, now_us, self.user, self._deadline)
         self.bounds = []
-        needs_whole_catalog = any(each.is_described or each.is_qualified for each in self.request.statements)
+        needs_whole_catalog = any(each.is_described or not each.context.search_path for each in self.request.statements)
         try:
             if not needs_whole_catalog or self._gateway.catalog.changed_at <= ts:
                 self.bounds = await plan()

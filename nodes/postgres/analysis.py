@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
+from nodes.postgres.context import enter_sql
 from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
@@ -47,30 +48,30 @@ FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a
 def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     """Returns the plan for the embedded database's catalog. Raises PostgreSQL's error, or NotSupported. `now_us` is the
     time that the literal 'now' stands for."""
-    sql, style, in_pages, database.times, is_qualified = key
+    sql, style, in_pages, database.times, database.context = key
     try:
-        return _analyse(database, sql, style, in_pages, is_qualified, now_us)
+        return _analyse(database, sql, style, in_pages, now_us)
     finally:
         database.times = DEFAULT_TIMES
 
 
-def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, is_qualified: bool, now_us: int) -> Plan:
+def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
     stmt = text.read(sql, style)
     if stmt.kind != text.QUERY:
-        constraints = _constraints(database, stmt, is_qualified) if stmt.kind == text.CONSTRAINTS else None
+        constraints = _constraints(database, stmt) if stmt.kind == text.CONSTRAINTS else None
         return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=constraints is None)
     stmt = with_calls(database.connection, stmt)
     with client_error_positions(stmt):
         loaded = database.referenced(text.identifiers_in(stmt.sql))
         database.load(loaded)
-        plan, query = describe(database, stmt.sql, is_qualified)
+        plan, query = describe(database, stmt.sql)
     refuse_physical(database, query)
     literals = time_literals(
         database.connection, stmt.sql, query, f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
     )
     if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):
         stmt = stmt.edited(edits)
-        plan, query = describe(database, stmt.sql, is_qualified)
+        plan, query = describe(database, stmt.sql)
     plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
     plan.is_explained = stmt.is_explained
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
@@ -136,10 +137,9 @@ def client_error_positions(stmt: text.StatementText) -> Iterator[None]:
         raise
 
 
-def describe(database: EmbeddedDatabase, sql: str, is_qualified: bool) -> tuple[Plan, Node]:
+def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
     connection = database.connection
-    path = "SET LOCAL search_path = ''; " if is_qualified else ""
-    connection.send(_PRINTING.format(time_settings_sql(database.times), path, "rewritten"))
+    connection.send(_PRINTING.format(enter_sql(database, database.times), "", "rewritten"))
     try:
         described = connection.describe(sql)
         printed = connection.trees[-1]
@@ -226,7 +226,7 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
 
 def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
     connection = database.connection
-    connection.send(_PRINTING.format(ddl + time_settings_sql(database.times), _PLAIN_PLAN, "plan"))
+    connection.send(_PRINTING.format(ddl + enter_sql(database, database.times), _PLAIN_PLAN, "plan"))
     try:
         connection.run(_EXPLAIN + sql)
         statement: Node = tree.parse(connection.trees[-1])
@@ -237,7 +237,7 @@ def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
 
 def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
     statement = _generic_plan(database, sql, loaded)
-    gather_plan = GatherPlan(sql, plan.parameters, times=plan.times)
+    gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
     gathered = planner.plan
@@ -282,9 +282,7 @@ def _plan_inline(
         gathered.inline = planner.plan_insert(table, indexed)
 
 
-def _constraints(
-    database: EmbeddedDatabase, stmt: text.StatementText, is_qualified: bool
-) -> tuple[tuple[str, ...], bool]:
+def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[tuple[str, ...], bool]:
     """Has PostgreSQL check SET CONSTRAINTS. Returns the names of its entries, or "" for ALL, and whether it defers."""
     entries = database.entries
     identifiers = text.identifiers_in(stmt.sql)
@@ -294,7 +292,7 @@ def _constraints(
     checked = [each for each in entries.by_name.values() if any(check.name in identifiers for check in each.checks)]
     checked_names = {each.short_name or each.name for each in checked if not each.job_id}
     database.load(database.referenced(identifiers | checked_names))
-    database.connection.send("BEGIN; SET LOCAL search_path = ''" if is_qualified else "BEGIN")
+    database.connection.send(f"BEGIN; {enter_sql(database, database.times)}")
     try:
         database.connection.run(stmt.sql)
     finally:

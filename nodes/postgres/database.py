@@ -25,7 +25,7 @@ from nodes.sql.ddl.introspection import name_in_catalog
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TYPE, VIEW, TableDef
 from nodes.sql.values import types
-from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID
+from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID
 
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
@@ -78,6 +78,7 @@ class EmbeddedDatabase:
         self._maintenance = maintenance
         self._is_vacuuming = False
         self.entries = Catalog()
+        self.context = DEFAULT_CONTEXT  # of the task
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self.literals: list[int] = []  # the same; see `OidResolver`
         self._loaded: dict[str, LoadedEntry] = {}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, ClassVar
 
@@ -18,9 +18,10 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.connection import quote_literal
+from nodes.postgres.context import enter, leave
 from nodes.postgres.database import EmbeddedDatabase, ObjectNames
 from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
-from nodes.postgres.loader import report_damage, reset_times, set_clock_sql, suspend_rules_sql, time_settings_sql
+from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.rewriting import ddl_time_literals, script_with_calls, with_calls
 from nodes.postgres.worker import with_database
 from nodes.sql import text
@@ -50,7 +51,7 @@ from nodes.sql.schema import (
 )
 from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
-from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
+from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
@@ -67,7 +68,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
     request: DdlRequest
 
     def run(self, evaluator: Evaluator) -> DdlPlan:
-        return with_database(evaluator, 0, self._plan, self.request.layer)
+        return with_database(evaluator, 0, self._plan, self.request.layer, self.request.context)
 
     def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
         if not self.request.statements:
@@ -109,8 +110,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if is_restore:  # a domain may refuse a constant by now
             database.connection.run(suspend_rules_sql([]))
         for number, sql in enumerate(self.request.statements):
-            with _without_search_path(database) if self.request.is_qualified else nullcontext():
-                stmt = run_ddl(database, number, sql, self.request.times)
+            stmt = run_ddl(database, number, sql, self.request.times)
             previous, objects = objects, database.read_objects()
             if stmt.name_list is not None:
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
@@ -147,14 +147,6 @@ def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
     return set_sequences_sql(sequences, [SequenceState(value, True) for value in values])
 
 
-@contextmanager
-def _without_search_path(database: EmbeddedDatabase) -> Iterator[None]:
-    """After an error, the rollback restores the path."""
-    database.connection.run("SET LOCAL search_path = ''")
-    yield
-    database.connection.run("SET LOCAL search_path = DEFAULT")
-
-
 def identifiers_of(request: DdlRequest) -> set[str]:
     return {short_name for sql in request.statements for short_name in text.identifiers_in(sql)}
 
@@ -182,12 +174,11 @@ def _affected(entries: Catalog, truncates: bool, entry: TableDef) -> list[TableD
 def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettings) -> text.StatementText:
     try:
         stmt = with_calls(database.connection, text.read(sql, text.NUMBERED))
-        if times != DEFAULT_TIMES:
-            database.connection.send(time_settings_sql(times))
+        enter(database, times)
         stmt = stmt.edited(ddl_time_literals(database.connection, stmt.sql))
         with client_error_positions(stmt):
             database.connection.execute(stmt.sql)
-        reset_times(database.connection, times)
+        leave(database, times)
         refuse_physical_conversion(stmt.sql)
     except StoreError as error:
         error.info.statement = number
@@ -226,7 +217,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
     conflicting_rows: PackedRows = []
 
     def run(self, evaluator: Evaluator) -> GatherResult:
-        return with_database(evaluator, 0, self._convert, self.request.layer)
+        return with_database(evaluator, 0, self._convert, self.request.layer, self.request.context)
 
     def _convert(self, database: EmbeddedDatabase) -> GatherResult:
         table_pass, source = self.table_pass, self.table_pass.source
@@ -286,7 +277,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             suspending = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{spared}')"
             with _as_existing_rows():
                 connection.run("; ".join([times, suspending, settings, script]), [data])
-        loader.reset_times(connection, self.request.times)
+        leave(database, self.request.times)
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
         """Returns the rules that need no new check. A domain that the change names may be new to the rows, and a

@@ -19,6 +19,7 @@ from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES, is_overflow, overflow
 from nodes.postgres import loader
 from nodes.postgres.connection import CHUNK_ROWS, Cells, PostgresLost, Result, quote_literal, result_too_large, size_of
+from nodes.postgres.context import enter, enter_sql, leave, leave_sql
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.loader import report_damage
 from nodes.postgres.rewriting import time_parameter
@@ -77,7 +78,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
 
     `seed` is different for each statement, and makes its random numbers and its hidden keys. The result continues the
     encoded Result `prior_result`, if there is one. `catalog_ts` is as in `with_database`. If it `is_dry_run`, nothing
-    is to be written. With `explains`, the result is PostgreSQL's account of the run. `as_text` and `is_qualified` are
+    is to be written. With `explains`, the result is PostgreSQL's account of the run. `as_text` is
     as in `Statement`.
     """
 
@@ -95,7 +96,6 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     explains: bool = False
     catalog_ts: int = 0
     as_text: bool = False
-    is_qualified: bool = False
     user: int = 0
     scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
     spool: SpoolCursor | None = None  # where the rest of a large result may go
@@ -107,7 +107,11 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
         session = self.gathered.session
         with process.in_database_of(self.user, session, self.layer) if needs_stable_ids else nullcontext():
             return with_database(
-                evaluator, self.catalog_ts, lambda database: Evaluation(database, self).run(), self.layer
+                evaluator,
+                self.catalog_ts,
+                lambda database: Evaluation(database, self).run(),
+                self.layer,
+                self.gathered.plan.context,
             )
 
 
@@ -172,10 +176,12 @@ class Evaluation:
         connection, found = self._database.connection, list[ReadPlan]()
         try:
             self._fill()
+            leave(self._database, self._plan.times)
             for at, each in enumerate(self._written):
                 connection.run(f"CALL txstore_divert({quote_literal(each.table.sql_name)}, 'txstore_new{at}')")
+            enter(self._database, self._plan.times)
             connection.execute(self._plan.sql, self._params(), MAX_BYTES)
-            loader.reset_times(connection, self._plan.times)
+            leave(self._database, self._plan.times)
             for at, each in enumerate(self._written):
                 table = msgspec.structs.replace(each.table, sql_name=f"txstore_new{at}")
                 (result,) = connection.run(f"{loader.select_all_sql(table, each.indexes)} LIMIT {MAX_CHANGED_ROWS}")
@@ -199,7 +205,7 @@ class Evaluation:
         ]
 
     def _execute(self, before: list[Result]) -> GatherResult:
-        work, connection = self._work, self._database.connection
+        work = self._work
         free = self._unlocked()
         tracked = self._tracked_tables() if work.lists_touched else []
         filled = self._select_all(tracked, "")
@@ -209,7 +215,7 @@ class Evaluation:
         if tracked:
             found.touched = self._touched(tracked, filled)
         if self._written:
-            loader.reset_times(connection, self._plan.times)
+            leave(self._database, self._plan.times)
             self._add_changes(found, before)
         return found
 
@@ -226,9 +232,9 @@ class Evaluation:
     def _select_all(self, tables: list[int], where: str) -> list[Result]:
         if not tables:
             return []
-        script = [loader.time_settings_sql(loader.STORED_TIMES)]
+        script = [leave_sql(self._database, self._plan.times)]
         script += [loader.select_all_sql(self._plan.tables[at].table, []) + where for at in tables]
-        return self._database.connection.run("; ".join([*script, loader.time_settings_sql(self._plan.times)]))
+        return self._database.connection.run("; ".join([*script, enter_sql(self._database, self._plan.times)]))
 
     def _tracked_tables(self) -> list[int]:
         """Equal rows without a key cannot be told apart, and ON CONFLICT DO NOTHING leaves no mark on its row."""
@@ -323,11 +329,10 @@ class Evaluation:
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
-        script += ["SET LOCAL search_path = ''"] if work.is_qualified and plan.reads_catalogs else []
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
         script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
-        return "; ".join([*script, loader.time_settings_sql(plan.times)])
+        return "; ".join([*script, enter_sql(self._database, plan.times)])
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement, and returns the first page of its result. The others go to files."""

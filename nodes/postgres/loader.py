@@ -21,7 +21,7 @@ from nodes.sql.schema import BYTEA, TableDef, quote
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
-from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings, Value
+from txstore.protocol.requests import TimeSettings, Value
 from txstore.protocol.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
@@ -59,12 +59,6 @@ def time_settings_sql(times: TimeSettings) -> str:
         rules_of(times.zone)
     values = {"TimeZone": times.zone, "DateStyle": times.date_style, "IntervalStyle": times.interval_style}
     return "; ".join([f"SET LOCAL {name} = {quote_literal(value)}" for name, value in values.items() if value])
-
-
-def reset_times(connection: PostgresConnection, times: TimeSettings) -> None:
-    """Undoes `time_settings_sql`, because rows are stored under the default settings."""
-    if times != DEFAULT_TIMES:
-        connection.run(time_settings_sql(STORED_TIMES))
 
 
 def avoid_indexes_sql(entries: Catalog, tables: Iterable[TableDef]) -> str:

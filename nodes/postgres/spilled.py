@@ -41,7 +41,11 @@ class EvaluateSpilled(msgspec.Struct, array_like=True, tag="spilled"):
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         return with_database(
-            evaluator, self.work.catalog_ts, lambda database: _SpilledEvaluation(database, self).run(), self.work.layer
+            evaluator,
+            self.work.catalog_ts,
+            lambda database: _SpilledEvaluation(database, self).run(),
+            self.work.layer,
+            self.work.gathered.plan.context,
         )
 
 

@@ -215,6 +215,7 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
 class _CachedEvaluation(Evaluation):
     def __init__(self, cache: LockedCache, work: EvaluateGathered) -> None:
         super().__init__(cache.database, work)
+        cache.database.context = work.gathered.plan.context
         self._unlock = cache.unlock
 
     def _load(self, entries: list[TableDef]) -> None:

@@ -79,7 +79,7 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
 def _typed_tree(database: EmbeddedDatabase, key: PlanKey, sql: str) -> Node:
     database.times = key[3]
     try:
-        return describe(database, sql, key[4])[1]
+        return describe(database, sql)[1]
     finally:
         database.times = DEFAULT_TIMES
 

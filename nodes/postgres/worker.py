@@ -25,7 +25,7 @@ from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, TableDef
 from txstore.errors import TooLarge
-from txstore.protocol.requests import Statement
+from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
 
 # The node's event loop decodes and binds plans up to this size.
 MAX_CACHED_CHARACTERS, MAX_CACHED_BYTES = 10_000, 64 << 10
@@ -82,7 +82,7 @@ class _WorkerState:
             self.disconnect()
         try:
             self.connected().read_loaded()
-            yield self.database_for(evaluator, 0, NO_LAYER)
+            yield self.database_for(evaluator, 0, NO_LAYER, DEFAULT_CONTEXT)
         finally:
             self.database_name = ""
             if self.database is not None and self.database.connection.is_bloated:
@@ -101,7 +101,9 @@ class _WorkerState:
                 self.database = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
         return self.database
 
-    def database_for(self, evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer) -> EmbeddedDatabase:
+    def database_for(
+        self, evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer, context: StatementContext
+    ) -> EmbeddedDatabase:
         database, version = self.connected(), evaluator.catalog_version
         database.wait_for_vacuum()
         source = evaluator, catalog_ts, layer.version
@@ -114,9 +116,10 @@ class _WorkerState:
                 is_usable = database.sync(self.entries)
             if not is_usable:
                 self.disconnect()
-                return self.database_for(evaluator, catalog_ts, layer)
+                return self.database_for(evaluator, catalog_ts, layer, context)
             self.synced = *source, version
         database.connection.trees.clear()
+        database.context = context
         return database
 
     def _read(self, version: int, tables: dict[str, TableDef]) -> None:
@@ -137,16 +140,20 @@ process = _WorkerState()
 
 
 def with_database(
-    evaluator: Evaluator, catalog_ts: int, task: Callable[[EmbeddedDatabase], T], layer: CatalogLayer = NO_LAYER
+    evaluator: Evaluator,
+    catalog_ts: int,
+    task: Callable[[EmbeddedDatabase], T],
+    layer: CatalogLayer = NO_LAYER,
+    context: StatementContext = DEFAULT_CONTEXT,
 ) -> T:
     """Runs the task with a database that has the catalog in this store of `s0`. A nonzero `catalog_ts` selects the
     catalog as of that timestamp, and `layer` lies over it. If the server dies, the task runs once more when it is
     back."""
     try:
         with suppress(PostgresLost):
-            return task(process.database_for(evaluator, catalog_ts, layer))
+            return task(process.database_for(evaluator, catalog_ts, layer, context))
         process.disconnect()
-        return task(process.database_for(evaluator, catalog_ts, layer))
+        return task(process.database_for(evaluator, catalog_ts, layer, context))
     finally:
         if process.database is not None and process.database.connection.is_bloated:
             process.disconnect()
@@ -187,7 +194,11 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
                 return binder
             now_us = self.statements[number].now_us or self.now_us
             binder = with_database(
-                evaluator, self.catalog_ts, lambda database: _binder(database, key, now_us), self.layer
+                evaluator,
+                self.catalog_ts,
+                lambda database: _binder(database, key, now_us),
+                self.layer,
+                self.statements[number].context,
             )
             firsts[key], encoded = (number, binder), msgspec.msgpack.encode(binder.plan)
             planned += len(encoded)
@@ -216,7 +227,11 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
             return
         with suppress(Exception):  # the statement has its own plan, so not even a bug here should fail it
             template = with_database(
-                evaluator, 0, lambda database: make_template(database, key_of(statement), own), self.layer
+                evaluator,
+                0,
+                lambda database: make_template(database, key_of(statement), own),
+                self.layer,
+                statement.context,
             )
             if template is not None and len(encoded := msgspec.msgpack.encode(template)) <= MAX_CACHED_BYTES:
                 prepared.templates[number] = msgspec.Raw(encoded)

@@ -15,7 +15,15 @@ import msgspec
 
 from nodes.sql.schema import SKIP_LOCKED, TEXT, WAIT, ForeignKeyDef, Fragment, RowLocks, SequenceState, TableDef
 from txstore.errors import ErrorInfo
-from txstore.protocol.requests import DEFAULT_TIMES, Column, Description, PageRequest, TimeSettings
+from txstore.protocol.requests import (
+    DEFAULT_CONTEXT,
+    DEFAULT_TIMES,
+    Column,
+    Description,
+    PageRequest,
+    StatementContext,
+    TimeSettings,
+)
 
 # -- pushdown
 
@@ -234,6 +242,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     times: TimeSettings = DEFAULT_TIMES
     projections: dict[int, tuple[int, ...]] = {}
     inline: InlineSelect | InlineInsert | InlineUpdate | None = None
+    context: StatementContext = DEFAULT_CONTEXT
 
     @property
     def scanned_tables(self) -> list[int]:
@@ -322,7 +331,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
 class BoundStatement(msgspec.Struct, array_like=True):
     """A bound plan holds each shard's fragment (0 is `s0`) and says how to merge the answers.
 
-    `reads_only` comes from the plan, and `from_json`, `as_text` and `is_qualified` from the statement. `reserved_table`
+    `reads_only` comes from the plan, and `from_json` and `as_text` from the statement. `reserved_table`
     names the changed table if that table is reserved for programs that hold the cluster secret. A statement with a
     `gathered` plan runs in PostgreSQL, and its `fragments` are only the alternative.
     """
@@ -342,7 +351,6 @@ class BoundStatement(msgspec.Struct, array_like=True):
     catalog: int = -1  # if this is not -1, no shard checks the plan, and `s0` must confirm this catalog version
     constraints: tuple[tuple[str, ...], bool] | None = None  # see `Plan`
     as_text: bool = False
-    is_qualified: bool = False
     description: Description | None = None  # the statement is only described
     unlockable_table: str = ""  # it is a user's own statement, and reads this table, which users must not lock
     zone: str = ""  # see `TimeSettings`

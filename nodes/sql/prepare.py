@@ -18,7 +18,7 @@ from nodes.sql.text import style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
 from txstore.protocol.classifier import DDL
-from txstore.protocol.requests import Statement, TimeSettings
+from txstore.protocol.requests import Statement, StatementContext, TimeSettings
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 
 RESERVED_PREFIX = "txstore_"
@@ -32,7 +32,7 @@ TEMPLATE_ATTEMPTS, TEMPLATE_RETRY = 4, 32
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
-PlanKey = tuple[str, int, bool, TimeSettings, bool]
+PlanKey = tuple[str, int, bool, TimeSettings, StatementContext]
 
 
 class CatalogLookup(Protocol):
@@ -47,7 +47,7 @@ class CatalogLookup(Protocol):
 def key_of(statement: Statement) -> PlanKey:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
-    return statement.sql, style_of(statement.params), in_pages, statement.times, statement.is_qualified
+    return statement.sql, style_of(statement.params), in_pages, statement.times, statement.context
 
 
 def has_long_values(statement: Statement) -> bool:
@@ -70,7 +70,7 @@ def _split(statement: Statement) -> SplitText | None:
 
 def _template_key(statement: Statement, split: SplitText, literals: int) -> PlanKey:
     """No statement's own key has a negative style."""
-    return split.masked(literals), -1 - len(statement.params), False, statement.times, statement.is_qualified
+    return split.masked(literals), -1 - len(statement.params), False, statement.times, statement.context
 
 
 class _Shape:
@@ -208,7 +208,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
         bound.gathered.is_restore = statement.is_restore
         bound.gathered.may_spool = statement.may_spool or statement.page is not None
-    bound.as_text, bound.is_qualified = statement.as_text, statement.is_qualified
+    bound.as_text = statement.as_text
     bound.from_json = statement.from_json and not statement.as_text
     if statement.page is not None or statement.in_pages:
         _choose_paging(statement, bound, shards)

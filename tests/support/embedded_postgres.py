@@ -23,7 +23,7 @@ from nodes.sql.plan import BoundStatement, Plan
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Ddl, TableDef
 from nodes.sql.text import NUMBERED, style_of
 from nodes.storage.sqlite.engine import SqliteEngine
-from txstore.protocol.requests import DEFAULT_TIMES, Params
+from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, Params
 
 _SUPERVISOR = """
 from nodes.postgres.server import PostgresServer
@@ -91,7 +91,7 @@ class Schema:
     def plan(self, sql: str, style: int = NUMBERED) -> Plan:
         """Raises a StoreError."""
         return with_database(
-            self.engine, 0, lambda database: analyse(database, (sql, style, False, DEFAULT_TIMES, False))
+            self.engine, 0, lambda database: analyse(database, (sql, style, False, DEFAULT_TIMES, DEFAULT_CONTEXT))
         )
 
     def bind(self, sql: str, params: Params | None = None, number: int = 0) -> BoundStatement:

@@ -75,6 +75,17 @@ class TimeSettings(msgspec.Struct, array_like=True, frozen=True):
 
 
 DEFAULT_TIMES = TimeSettings()
+DEFAULT_DATABASE = "txstore"
+
+
+class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
+    """Holds what gives a statement's text its meaning, and so is part of the key of its plan."""
+
+    database: str = DEFAULT_DATABASE
+    search_path: tuple[str, ...] = ("public",)  # the names of schemas, with the user's name in place of "$user"
+
+
+DEFAULT_CONTEXT = StatementContext()
 
 
 class Statement(msgspec.Struct, array_like=True):
@@ -90,9 +101,9 @@ class Statement(msgspec.Struct, array_like=True):
     If it `appends_timestamp`, the gateway draws a timestamp from the oracle, and appends it to the list `params`.
     The first statement's `lock_timeout_ms`, unless it is 0, limits each wait of the request for a lock (55P03).
 
-    Four fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
-    If it `is_described`, the statement does not run, and its result has a `description`. If it `is_qualified`, the
-    search path is empty, so every name needs its schema. `times` says how it reads and shows times.
+    Three fields serve PostgreSQL's protocol. With `as_text`, parameters and results are PostgreSQL's texts.
+    If it `is_described`, the statement does not run, and its result has a `description`.
+    `times` says how it reads and shows times.
 
     `now_us` and `statement_us` are the times at which its transaction and it began. The gateway chooses those that
     are 0. `session` is a JSON object of what the SQL session's functions show (nodes/postgres/setup/).
@@ -107,7 +118,7 @@ class Statement(msgspec.Struct, array_like=True):
     page: PageRequest | None = None
     as_text: bool = False
     is_described: bool = False
-    is_qualified: bool = False
+    context: StatementContext = DEFAULT_CONTEXT
     appends_timestamp: bool = False
     times: TimeSettings = DEFAULT_TIMES
     is_restore: bool = False

@@ -363,7 +363,7 @@ class GatherExecutor:
             self._context, self._gathered, bound.columns, [[] for _ in self._plan.tables], [], seed, prior_result
         )
         work.as_json = bound.from_json and is_last and not bound.is_explained
-        work.as_text, work.is_qualified = bound.as_text, bound.is_qualified
+        work.as_text = bound.as_text
         work.is_dry_run, work.explains = bound.is_explained, explains
         work.catalog_ts, work.user = self._catalog_ts, self._reads.user
         if isinstance(access := self._reads.access, LockingAccess) and access.catalog is not None:

@@ -55,7 +55,7 @@ class SchemaChanger:
         texts = [each.sql for each in statements]
         first = statements[0]
         self._request = DdlRequest(texts, host.shards, now_us, self.job_id, times=first.times, session=first.session)
-        self._request.is_qualified = first.is_qualified
+        self._request.context = first.context
         self._request.is_restore = first.is_restore
         self._lock_timeout_ms = first.lock_timeout_ms
         self._sequences: SequenceSource = gateway.sequences

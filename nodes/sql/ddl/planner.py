@@ -43,7 +43,7 @@ from nodes.sql.schema import (
 )
 from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
+from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, StatementContext, TimeSettings
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_DEFINITION_BYTES = 256 << 10
@@ -147,8 +147,8 @@ class DdlRequest(msgspec.Struct, array_like=True):
     session: str = ""  # as in `Statement`
     last_values: dict[int, int] = {}
     converted: list[int] = []
-    is_qualified: bool = False  # see `Statement`
-    is_restore: bool = False  # likewise
+    context: StatementContext = DEFAULT_CONTEXT
+    is_restore: bool = False  # see `Statement`
     layer: CatalogLayer = NO_LAYER
     last_version: int = 0
     empty_tables: list[int] = []

@@ -11,7 +11,7 @@ from functools import lru_cache
 from txstore.client import arguments
 from txstore.errors import NotSupported
 from txstore.protocol import zones
-from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, TimeSettings
+from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, StatementContext, TimeSettings
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import encodings
 from txstore.version import VERSION
@@ -181,7 +181,9 @@ class SessionSettings:
         self.encoding = encodings.ENCODINGS[self["client_encoding"]]
         styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
-        self.hides_public = "public" not in self["search_path"]
+        self.context = StatementContext(
+            search_path=("public",) if "public" in self["search_path"] else (),
+        )
         self.identities = _identities(self["session_authorization"], self._pid, *[self[name] for name in _ALWAYS_SENT])
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         timeout_ms = _milliseconds(self["statement_timeout"])

@@ -130,7 +130,7 @@ class TransactionManager:
     async def describe(self, command: SqlCommand) -> Result:
         """Returns the result's columns and the `description`, without running the statement."""
         statement = Statement(command.sql, is_described=True, times=self._settings.times)
-        statement.is_qualified = self._settings.hides_public
+        statement.context = self._settings.context
         result = await self._look_up(command, statement)
         if command.literals and result.description is not None:
             del result.description.parameters[command.count :]
@@ -280,7 +280,7 @@ class TransactionManager:
         """A block may consist of several requests, so it keeps the time of its transaction itself."""
         settings, block = self._settings, self.block
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
-        statement.is_qualified, statement.may_spool = settings.hides_public, True
+        statement.context, statement.may_spool = settings.context, True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = settings.identities[self._user.account.may_write]
         if command.reads_settings:

@@ -1,0 +1,42 @@
+"""Applies a statement's context and its time settings in the embedded PostgreSQL.
+
+*Invariant*: only a client's own text runs between `enter_sql` and `leave_sql`. Rows and definitions are loaded and read
+back under the server's defaults, so nothing that is stored depends on a session.
+"""
+
+from __future__ import annotations
+
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.loader import STORED_TIMES, time_settings_sql
+from nodes.sql.schema import quote
+from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, TimeSettings
+
+
+def _settings(database: EmbeddedDatabase) -> dict[str, str]:
+    """Returns the SQL for the values of the settings in which the task's context differs from the defaults."""
+    context, found = database.context, dict[str, str]()
+    if context.search_path != DEFAULT_CONTEXT.search_path:
+        found["search_path"] = ", ".join(map(quote, context.search_path)) or "''"
+    return found
+
+
+def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
+    """Returns the statements that come before a client's text, or "". Raises BadRequest."""
+    script = [time_settings_sql(times), *[f"SET LOCAL {name} = {sql}" for name, sql in _settings(database).items()]]
+    return "; ".join(filter(None, script))
+
+
+def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
+    """Returns the statements that undo `enter_sql`, or "". The rollback does that too."""
+    script = [f"SET LOCAL {name} TO DEFAULT" for name in _settings(database)]
+    return "; ".join(script if times == DEFAULT_TIMES else [*script, time_settings_sql(STORED_TIMES)])
+
+
+def enter(database: EmbeddedDatabase, times: TimeSettings) -> None:
+    if script := enter_sql(database, times):
+        database.connection.run(script)
+
+
+def leave(database: EmbeddedDatabase, times: TimeSettings) -> None:
+    if script := leave_sql(database, times):
+        database.connection.run(script)
