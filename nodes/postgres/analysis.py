@@ -15,7 +15,8 @@ from nodes.postgres.context import enter_sql
 from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
-from nodes.sql import text, tree
+from nodes.sql import routines, text, tree
+from nodes.sql.catalog import closure
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, uses_index, without_ddl
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
@@ -24,12 +25,22 @@ from nodes.sql.plan import GatherPlan, InsertPlan, Plan, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Untranslatable
 from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
-from nodes.sql.schema import CATALOG_TABLE, DOMAIN, TABLE, TYPE, VIEW, ForeignKeyDef, IndexDef, TableDef
+from nodes.sql.schema import (
+    CATALOG_TABLE,
+    DOMAIN,
+    TABLE,
+    TRIGGER,
+    TYPE,
+    VIEW,
+    ForeignKeyDef,
+    IndexDef,
+    TableDef,
+)
 from nodes.sql.tree import Node
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.lexer import tokenize
-from txstore.protocol.requests import DEFAULT_TIMES, Column
+from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
 
 TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and this much more for each character
 
@@ -74,6 +85,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         plan, query = describe(database, stmt.sql)
     plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
     plan.is_explained = stmt.is_explained
+    if _runs_code(database, query):
+        raise NotSupported("running a function or a trigger of your own")
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None
@@ -88,6 +101,29 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
             _plan_inline(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
     return plan
+
+
+def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
+    """Returns whether a routine of a user or a trigger may run."""
+    entries = database.entries
+    if not entries.has_code:
+        return False
+    ids = {
+        node[name]
+        for node in tree.walk(query)
+        for name in ("funcid", "aggfnoid", "winfnoid", *_TYPE_FIELDS)
+        if name in node
+    }
+    ids |= {str(int(id) - 1) for id in ids if int(id) >= FIRST_TYPE_ID}  # the element of an array
+    written = closure(_targets(database, query), entries.cascades)
+    parts = [part for each in written for part in entries.parts(each)]
+    used = [*filter(None, map(database.entry_of, ids)), *[each for each in written if each.kind == TABLE], *parts]
+    return any(each.kind == TRIGGER for each in parts) or routines.needs_routine(entries, used)
+
+
+def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
+    ids = [node["rtable"][int(node["resultRelation"]) - 1]["relid"] for node in tree.walk(query) if _is_write(node)]
+    return list(filter(None, map(database.entry_of, ids)))
 
 
 def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:

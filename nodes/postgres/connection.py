@@ -14,7 +14,7 @@ import select
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO
 
@@ -24,6 +24,7 @@ from psycopg import pq
 from psycopg.pq import DiagnosticField, ExecStatus
 
 from nodes.core.limits import MAX_BYTES, overflow
+from nodes.postgres import sandbox
 from nodes.postgres.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, space
 from txstore.errors import (
     BadRequest,
@@ -38,7 +39,7 @@ from txstore.errors import (
 CONNECT_S, RETRY_S = 60.0, 0.01
 CHUNK_ROWS = 100
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
-FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
+FIRST_USER_ID = sandbox.FIRST_USER_ID
 MAX_BACKEND_BYTES = 200 << 20
 
 Result = pq.abc.PGresult
@@ -59,6 +60,13 @@ _DETAILS = {
     "column": DiagnosticField.COLUMN_NAME,
     "constraint": DiagnosticField.CONSTRAINT_NAME,
 }
+_RAISED = {
+    "schema": DiagnosticField.SCHEMA_NAME,
+    "type": DiagnosticField.DATATYPE_NAME,
+    "where": DiagnosticField.CONTEXT,
+}
+_NOTICE = {"severity": DiagnosticField.SEVERITY, "sqlstate": DiagnosticField.SQLSTATE,
+    "message": DiagnosticField.MESSAGE_PRIMARY, **_DETAILS, **_RAISED}  # fmt: skip
 
 
 _process = lru_cache(maxsize=1)(psutil.Process)  # creating one costs more than reading its memory
@@ -70,11 +78,14 @@ class PostgresLost(Unavailable):
 
 class PostgresConnection:
     """Talks to the server whose socket is in `socket_dir`, and waits for it if it is starting. Raises PostgresLost, as
-    all methods do. `trees` collects the trees that PostgreSQL prints. It waits until `database` is free, if that is
+    all methods do. `trees` has the last tree that PostgreSQL printed. It waits until `database` is free, if that is
     given."""
 
     def __init__(self, socket_dir: Path, database: str = "") -> None:
         self.trees: list[str] = []
+        self.sandbox = sandbox.Sandbox()
+        self.is_watched = False
+        self._refusal = ""  # of the sandbox
         until = time.monotonic() + CONNECT_S
         while True:
             try:
@@ -102,8 +113,39 @@ class PostgresConnection:
         self._slot.close()
 
     def _on_notice(self, notice: Result) -> None:
-        if notice.error_field(DiagnosticField.SEVERITY) == b"LOG":
-            self.trees.append((notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1"))
+        """libpq ignores an exception, such as MemoryError, so a report counts as refused until it was examined."""
+        if not self._refusal:
+            self._refusal = "code whose statements are too large to be examined"
+            self._refusal = self._examine(notice)
+
+    def _examine(self, notice: Result) -> str:
+        if notice.error_field(DiagnosticField.SOURCE_FUNCTION) != b"elog_node_display":
+            self.sandbox.on_message({name: text for name, code in _NOTICE.items() if (text := _field(notice, code))})
+            return ""
+        tree = (notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1")
+        title, stack = _field(notice, DiagnosticField.MESSAGE_PRIMARY), _field(notice, DiagnosticField.CONTEXT)
+        if not stack:
+            self.trees[:] = [tree]
+        return self.sandbox.on_tree(title, tree.replace("\n", " "), stack) if self.is_watched else ""
+
+    def watch(self) -> None:
+        """Turns the sandbox on. Call it outside a transaction, before any code of users can run."""
+        if not self.is_watched:
+            self.run(sandbox.WATCH_SQL)
+            self.is_watched = True
+
+    def _check_sandbox(self) -> None:
+        if self._refusal:
+            self.close()
+            raise NotSupported(self._refusal)
+
+    def commit(self, script: str) -> None:
+        """Runs our own statements. Those that create an index may call a function, which the sandbox may refuse."""
+        try:
+            self.run(f"BEGIN; {script}")
+        finally:
+            if self.is_open:
+                self.run("COMMIT")  # after an error, this rolls back
 
     def run(self, script: str, copies: Sequence[CopyData] = ()) -> list[Result]:
         """Runs our own statements. Each COPY gets the next of `copies`. Returns the results that have columns."""
@@ -166,6 +208,7 @@ class PostgresConnection:
             return False
 
     def _begin(self, send: object, *arguments: object) -> None:
+        self._check_sandbox()
         try:
             while self._connection.get_result() is not None:
                 pass
@@ -193,6 +236,7 @@ class PostgresConnection:
 
     def _next_result(self) -> Result | None:
         while self._connection.is_busy():
+            self._check_sandbox()
             self._readable.poll(SPACE_CHECK_S * 1000)
             self._check_space()
             try:
@@ -201,6 +245,7 @@ class PostgresConnection:
                 if "memory" in str(error):
                     raise MemoryError from error
                 raise
+        self._check_sandbox()
         return self._connection.get_result()
 
     def _copy(self, data: CopyData) -> None:
@@ -245,14 +290,22 @@ def _lost() -> PostgresLost:
     return PostgresLost("this node's private PostgreSQL has ended during the statement; nothing happened")
 
 
-def _error_of(result: Result) -> StoreError:
-    def field(name: DiagnosticField) -> str:
-        return (result.error_field(name) or b"").decode(errors="replace")
+def _field(result: Result, name: DiagnosticField) -> str:
+    return (result.error_field(name) or b"").decode(errors="replace")
 
+
+def _error_of(result: Result) -> StoreError:
+    field = partial(_field, result)
     sqlstate, message = field(DiagnosticField.SQLSTATE), field(DiagnosticField.MESSAGE_PRIMARY)
     detail: dict[str, object] = {name: truncate_message(field(code)) for name, code in _DETAILS.items() if field(code)}
     if position := field(DiagnosticField.STATEMENT_POSITION):
         detail["position"] = int(position)
+    if sandbox.user_frames(field(DiagnosticField.CONTEXT)):
+        detail |= {name: truncate_message(field(code)) for name, code in _RAISED.items() if field(code)}
+    if sqlstate == "57014" or (sqlstate[:1] == "5" and field(DiagnosticField.SOURCE_FUNCTION) == "exec_stmt_raise"):
+        return BadRequest(message, sqlstate=sqlstate, detail=detail)  # the server itself is well
+    if message == "invalid transaction termination":
+        return NotSupported("COMMIT or ROLLBACK in a procedure or a DO block: end the transaction in the client")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
         return NotSupported(
             f"the function {denied[1]}: remove it from this statement, or from the view, CHECK or default that calls it"

@@ -18,12 +18,15 @@ from typing import NamedTuple
 
 import xxhash
 
+from nodes.postgres.bodies import adapted_function
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.postgres.rewriting import script_with_calls, script_with_keywords
+from nodes.postgres.temp_files import CACHE_DATABASE
+from nodes.sql import routines
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl.introspection import name_in_catalog
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, SEQUENCE, TABLE, TYPE, VIEW, TableDef
+from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, ROUTINES, SEQUENCE, TABLE, TRIGGER, TYPE, VIEW, TableDef
 from nodes.sql.values import types
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID
 
@@ -32,7 +35,7 @@ MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300
 
 _READS_CATALOGS = re.compile(
-    r"\bpg_(?!sleep|c_utf8|unicode_fast)\w+|information_schema|(to_)?reg(class|type|namespace)|(col|obj)_description"
+    r"\bpg_(?!sleep|c_utf8|unicode_fast)\w+|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
 )
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
 
@@ -101,10 +104,15 @@ class EmbeddedDatabase:
         can go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows
         it."""
         self.entries = entries
+        if entries.has_code:
+            self.connection.watch()
         stale = {name for name, loaded in self._loaded.items() if loaded.digest != self._digest(entries.table(name))}
         names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
-        drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY)]
-        script = [f"DROP {loaded.kind} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
+        drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
+        script = [
+            f"DROP {'ROUTINE' if loaded.kind in ROUTINES else loaded.kind} IF EXISTS {loaded.sql_name} CASCADE"
+            for loaded in drops
+        ]
         if names:
             self._commit(
                 [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
@@ -123,7 +131,7 @@ class EmbeddedDatabase:
         for name, each in loaded.items():
             for dep in each.depends_on:
                 dependents.setdefault(dep, []).append(name)
-        parts = [loaded[name] for name in stale if loaded[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE)]
+        parts = [loaded[name] for name in stale if loaded[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE, TRIGGER)]
         pending = [*stale, *(dep for part in parts for dep in part.depends_on[:1] if dep in loaded)]
         found = set[str]()
         while pending:
@@ -150,6 +158,11 @@ class EmbeddedDatabase:
     def with_dependencies(self, entries: list[TableDef]) -> list[TableDef]:
         return closure(entries, lambda entry: [*self.entries.dependencies(entry), *self.entries.parts(entry)])
 
+    def with_named(self, entries: Iterable[TableDef]) -> list[TableDef]:
+        """Works like `with_dependencies`, and also follows the names in the bodies of routines."""
+        known = self.entries
+        return closure(entries, lambda e: [*known.dependencies(e), *known.parts(e), *routines.named_by(known, e)])
+
     def load(self, entries: Iterable[TableDef]) -> None:
         """Creates the entries, after those that they need."""
         missing: dict[str, TableDef] = {}
@@ -163,6 +176,9 @@ class EmbeddedDatabase:
                 for part in self.entries.parts(entry):
                     add(part, (entry.name,))
 
+        if self.entries.has_code:  # creating an index may already need what the body of its function names
+            absent = [each for each in self.with_named(entries) if each.name not in self._loaded]
+            entries = sorted(absent, key=lambda each: not routines.needs_no_table(self.entries, each))
         for entry in entries:
             add(entry, ())
         ordered = list(missing.values())
@@ -193,6 +209,11 @@ class EmbeddedDatabase:
         self._loaded |= loaded
 
     def _script(self, entry: TableDef) -> str:
+        if entry.kind == TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
+            return ""
+        if entry.kind in ROUTINES:
+            script = entry.script if self._is_for_tools else adapted_function(entry.script)
+            return f"SET LOCAL check_function_bodies = off; {script}"
         if entry.kind not in self._renumbered:
             return entry.script
         procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
@@ -213,7 +234,7 @@ class EmbeddedDatabase:
     def _commit(self, statements: list[str]) -> None:
         self._objects = None
         self._dead_entries += len(statements)
-        self.connection.run(";\n".join(statements))
+        self.connection.commit(";\n".join(statements))
 
     # -- cleaning up
 
@@ -239,6 +260,10 @@ class EmbeddedDatabase:
             self._is_vacuuming = True
             self.connection.send(f"VACUUM {_CATALOGS}, txstore_loaded")
 
+    def count_dead_entries(self, count: int) -> None:
+        """Call it for changes of PostgreSQL's catalogs that will be rolled back."""
+        self._dead_entries += count
+
     def wait_for_vacuum(self) -> None:
         """Waits for the VACUUM that an earlier task has started."""
         if self._is_vacuuming:
@@ -255,16 +280,16 @@ class EmbeddedDatabase:
 
     def read_objects(self) -> ObjectNames:
         """Lists them in the order of their creation, in which new entries then get their ids."""
-        rows = self.connection.rows("TABLE txstore_objects ORDER BY id")
-        names = {id: name_in_catalog(kind, schema, short_name) for id, kind, schema, short_name, _ in rows}
+        rows = self.connection.rows(_OBJECTS)
+        names = {id: name_in_catalog(kind, schema, word + suffix) for id, kind, schema, word, _, suffix in rows}
         return {
             id: ObjectName(
                 kind,
-                f"{names[owner]}/{short_name}" if kind == FOREIGN_KEY else names[id],
+                f"{names[owner]}/{short_name}{suffix}" if kind in (FOREIGN_KEY, TRIGGER) else names[id],
                 short_name,
                 names.get(owner, ""),
             )
-            for id, kind, _, short_name, owner in rows
+            for id, kind, _, short_name, owner, suffix in rows
         }
 
     def entry_of(self, id: str) -> TableDef | None:
@@ -307,6 +332,9 @@ class EmbeddedDatabase:
         return self._names[query, id]
 
 
+# The suffix tells overloads apart, and a trigger from a foreign key.
+_OBJECTS = f"""SELECT *, CASE WHEN kind IN {ROUTINES} THEN txstore_arguments(id)
+    WHEN kind = 'trigger' THEN ' trigger' END FROM txstore_objects ORDER BY id"""
 _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
     format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e

@@ -17,6 +17,7 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
+from nodes.postgres.bodies import restored_function
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter, leave
 from nodes.postgres.database import EmbeddedDatabase, ObjectNames
@@ -35,11 +36,13 @@ from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.routines import names_in
 from nodes.sql.schema import (
     DOMAIN,
     FOREIGN_KEY,
     IMMEDIATE,
     INDEX,
+    ROUTINES,
     SCHEMA,
     SEQUENCE,
     TABLE,
@@ -55,6 +58,7 @@ from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
+_DEFINES_CODE = frozenset((*ROUTINES, "routine"))
 _NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
 _NEW_ROW = re.compile(r'new row for relation (".*") violates check constraint (".*")')
 _NEW_NULL = re.compile(r'null value in (column ".*") violates not-null constraint')
@@ -107,6 +111,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
         before, shard_by = _describe(database, existing, ids), dict[str, tuple[str, ...]]()
         is_restore = self.request.is_restore
+        if is_restore or not self.request.context.checks_bodies:
+            database.connection.run("SET LOCAL check_function_bodies = off")
         if is_restore:  # a domain may refuse a constant by now
             database.connection.run(suspend_rules_sql([]))
         for number, sql in enumerate(self.request.statements):
@@ -148,11 +154,17 @@ def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
 
 
 def identifiers_of(request: DdlRequest) -> set[str]:
-    return {short_name for sql in request.statements for short_name in text.identifiers_in(sql)}
+    return {
+        short_name
+        for sql in request.statements
+        for short_name in (names_in if "$" in sql else text.identifiers_in)(sql)
+    }
 
 
 def load_affected(database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
     """Loads and returns everything that DDL with these identifiers may change, together with what that needs."""
+    if identifiers & _DEFINES_CODE:
+        database.connection.watch()
     neighbours = partial(_affected, database.entries, "truncate" in identifiers)
     affected = database.with_dependencies(closure(database.entries.mentioned(identifiers), neighbours))
     database.load(affected)
@@ -180,6 +192,8 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
             database.connection.execute(stmt.sql)
         leave(database, times)
         refuse_physical_conversion(stmt.sql)
+        if database.connection.is_watched:
+            database.connection.run("CALL txstore_refuse_overloads()")
     except StoreError as error:
         error.info.statement = number
         raise
@@ -193,6 +207,8 @@ def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) 
     found = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
     for id, each in found.items():
         each.kind, each.name, each.short_name, _ = objects[id]
+        if each.kind in ROUTINES and (stored := database.entry_of(id)):
+            each.script = restored_function(each.script, stored.script)
         tables = [objects[str(other)].name for other in each.tables]
         others = {objects[str(other)].name for other in each.depends_on if str(other) in objects}
         each.dependency_names = tables + sorted(others - {each.name, *tables})

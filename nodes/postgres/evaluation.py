@@ -25,7 +25,7 @@ from nodes.postgres.loader import report_damage
 from nodes.postgres.rewriting import time_parameter
 from nodes.postgres.temp_files import space
 from nodes.postgres.worker import process, with_database
-from nodes.sql import text
+from nodes.sql import routines, text
 from nodes.sql.gather import changes, indexes, rows
 from nodes.sql.gather.changes import Deltas, TableDelta
 from nodes.sql.gather.constraints import ConstraintCheck
@@ -275,7 +275,9 @@ class Evaluation:
     def _fill(self) -> list[Result]:
         """Returns the rows of the tables that may be written. Suspending their rules takes milliseconds, so it waits
         until one of them has refused a stored row."""
-        if not self._work.gathered.is_restore:
+        entries = self._database.entries
+        runs_code = any(routines.is_checked_by_routine(entries, each.table) for each in self._plan.tables)
+        if not self._work.gathered.is_restore and not runs_code:
             try:
                 return self._try_to_fill(suspends=False)
             except (BadRequest, ConstraintViolation, NotSupported, TooLarge):
@@ -307,7 +309,9 @@ class Evaluation:
         ]
         script = [self._begin_sql()]
         script += [loader.suspend_rules_sql(each.table for each in plan.tables)] if suspends else []
-        script += [statement for statement, _ in fills]
+        copies = [statement for statement, _ in fills]
+        filled = [each.table for each, table_rows in zip(plan.tables, self._rows, strict=True) if table_rows]
+        script += copies if suspends else loader.without_triggers(self._database, filled, copies)
         script += [loader.select_all_sql(each.table, each.indexes) for each in self._written]
         script += [self._resume_sql() if suspends else "", self._session_sql()]
         return self._database.connection.run("; ".join(script), [data for _, data in fills])

@@ -17,6 +17,7 @@ from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl.legacy import may_be_unreadable
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.routines import has_triggers
 from nodes.sql.schema import BYTEA, TableDef, quote
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
@@ -86,6 +87,14 @@ def resume_rules_sql(written: Iterable[TableDef] = (), resolves_conflicts: bool 
     """Returns the statement after which new rows of the `written` tables are validated again. `skipped` is an
     expression for the ids of indexes that are not needed."""
     return f"CALL txstore_resume({_array(written)}::regclass[], {resolves_conflicts}, {skipped})"
+
+
+def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], script: list[str]) -> list[str]:
+    """Encloses statements that must not fire the triggers of these tables."""
+    if not (muted := [each for each in tables if has_triggers(database.entries, each)]):
+        return script
+    database.count_dead_entries(len(muted))
+    return [f"CALL txstore_mute({_array(muted)}::regclass[], false)", *script, "CALL txstore_unmute()"]
 
 
 def _array(entries: Iterable[TableDef]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKeyDef, TableDef
+from nodes.sql.schema import FOREIGN_KEY, INDEX, ROUTINES, SEQUENCE, TABLE, TRIGGER, VIEW, ForeignKeyDef, TableDef
 
 
 class Catalog:
@@ -16,6 +16,7 @@ class Catalog:
         self.by_id: dict[int, TableDef] = {}
         self._by_short_name: dict[str, dict[str, None]] = {}
         self._dependents: dict[str, dict[str, None]] = {}
+        self._code: set[str] = set()  # the names of routines and triggers
         for entry in entries:
             self.put(entry)
 
@@ -24,11 +25,14 @@ class Catalog:
         self.remove(entry.name)
         self.by_name[entry.name] = self.by_id[entry.id] = entry
         self._by_short_name.setdefault(entry.short_name or entry.name, {})[entry.name] = None
+        if entry.kind in (*ROUTINES, TRIGGER):
+            self._code.add(entry.name)
         for dep in entry.depends_on:
             self._dependents.setdefault(dep, {})[entry.name] = None
 
     def remove(self, name: str) -> None:
         entry = self.by_name.pop(name, None)
+        self._code.discard(name)
         if entry is not None:
             if self.by_id.get(entry.id) is entry:
                 del self.by_id[entry.id]
@@ -37,6 +41,10 @@ class Catalog:
                 lists.get(key, {}).pop(name, None)
                 if not lists.get(key, True):
                     del lists[key]
+
+    @property
+    def has_code(self) -> bool:
+        return bool(self._code)
 
     def table(self, name: str) -> TableDef | None:
         return self.by_name.get(name)
@@ -53,7 +61,7 @@ class Catalog:
         return [self.by_name[name] for name in entry.depends_on if name in self.by_name]
 
     def parts(self, entry: TableDef) -> list[TableDef]:
-        """Returns the indexes and identity sequences of a table, which exist wherever the table does."""
+        """Returns the indexes, triggers and identity sequences of a table, which exist wherever the table does."""
         return [each for each in self._owned(entry) if not each.job_id]
 
     def indexes(self, table: TableDef) -> list[TableDef]:
@@ -66,8 +74,8 @@ class Catalog:
 
     def _owned(self, table: TableDef) -> list[TableDef]:
         """An index needs its table first. It may also need types, and other tables for the types of their rows."""
-        found = self.dependents(table) if table.kind == TABLE else []
-        return [each for each in found if each.kind in (INDEX, SEQUENCE) and each.depends_on[0] == table.name]
+        found = self.dependents(table) if table.kind in (TABLE, VIEW) else []
+        return [each for each in found if each.kind in (INDEX, SEQUENCE, TRIGGER) and each.depends_on[0] == table.name]
 
     def foreign_keys(self, table: TableDef) -> list[TableDef]:
         """Returns the foreign keys in which the table is the child or the parent."""

@@ -22,6 +22,7 @@ DATE, TIME, TIMESTAMP, TIMESTAMPTZ = "DATE", "TIME", "TIMESTAMP", "TIMESTAMPTZ"
 
 TABLE, INDEX, SEQUENCE, FOREIGN_KEY = "table", "index", "sequence", "foreign key"
 VIEW, TYPE, DOMAIN, SCHEMA = "view", "type", "domain", "schema"
+ROUTINES, TRIGGER = ("function", "procedure", "aggregate"), "trigger"
 IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
 
 SHARD_SLOTS = 1024

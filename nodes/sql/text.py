@@ -14,7 +14,7 @@ from typing import NamedTuple
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.classifier import DDL, command_name, is_supported_ddl
-from txstore.protocol.lexer import LONG_STRING, Token, name, tokenize
+from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
 from txstore.protocol.requests import Params
 
 MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
@@ -97,7 +97,7 @@ def identifiers_in(sql: str) -> set[str]:
         plain_name = parts[0].text[0] == parts[0].text[-1] == '"'  # has no escapes, and was found above
         if plain_name or parts[-1].end - parts[0].start >= LONG_STRING:
             continue
-        quote, value = _value_of(sql, parts)
+        quote, value = value_of(sql, parts)
         if quote == '"':
             names.update(_quoted_names('"' + value.replace('"', '""')))
             continue
@@ -117,7 +117,7 @@ def quoted_parts(tokens: list[Token]) -> list[list[Token]]:
     return [tokens[found.start() : found.end()] for found in _QUOTED.finditer(kinds)]
 
 
-def _value_of(sql: str, tokens: list[Token]) -> tuple[str, str]:
+def value_of(sql: str, tokens: list[Token]) -> tuple[str, str]:
     """Returns the quote and the value."""
     parts, escape = [sql[each.start : each.end] for each in tokens], ""
     if tokens[0].text == "u":
@@ -191,9 +191,9 @@ def _one_statement(tokens: list[Token]) -> list[Token]:
         tokens.pop()
     if not tokens:
         raise BadRequest("the statement is empty", sqlstate="42601")
-    if any(token.text == ";" for token in tokens):
+    if statement_ends(tokens):
         if tokens[0].text == "create":
-            _kind(tokens, False)  # this names a function or a rule, whose body may have several statements
+            _kind(tokens, False)  # this names a rule, whose body may have several statements
         raise NotSupported("several statements in one text: send them as a list")
     return tokens
 

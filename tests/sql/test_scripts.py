@@ -16,6 +16,7 @@ from tests.support.tiers import long
 LONG_SCRIPTS = (
     "schema_changes",
     "migrations",
+    "routine_definitions",
     "inline",
     "names",
     "edge_cases",

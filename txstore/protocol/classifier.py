@@ -27,7 +27,7 @@ _OTHER_COMMANDS = frozenset((
     "refresh", "reindex", "revoke", "security", "truncate",
 ))  # fmt: skip
 _LOCKING = frozenset(("for", token) for token in ("update", "share", "no", "key"))
-_NOT_IN_TAGS = ("or", "replace", "recursive", "unique", "unlogged")
+_NOT_IN_TAGS = ("constraint", "or", "replace", "recursive", "unique", "unlogged")
 _MODIFIERS = "or replace|global|local|temp|temporary|unlogged|recursive|unique|constraint|default|trusted|procedural"
 _OBJECTS = (  # those with more than one word
     "access method|event trigger|foreign data wrapper|foreign table|large object|materialized view"
@@ -42,6 +42,7 @@ _COMMAND = re.compile(
 _TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|value|to)|owner to|set( schema)?) ")
 _SUPPORTED_DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
+    r"|(create( or replace)?|alter|drop) (function|procedure|routine|aggregate|(constraint )?trigger)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
 )
 _MAY_WRITE = re.compile(r"\b(for|nextval|setval)\b", re.I)

@@ -53,9 +53,24 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
 def split_statements(script: str, max_length: int = 0) -> list[list[Token]]:
     """Returns the tokens of each statement that is not empty."""
     tokens = tokenize(script, max_length)
-    ends = [at for at, token in enumerate(tokens) if token.text == ";"]
+    ends = statement_ends(tokens)
     parts = [tokens[start + 1 : end] for start, end in zip([-1, *ends], [*ends, len(tokens)], strict=True)]
     return [part for part in parts if part]
+
+
+def statement_ends(tokens: list[Token]) -> list[int]:
+    """Returns the positions of the semicolons, except for those in a routine's BEGIN ATOMIC … END."""
+    ends: list[int] = []
+    is_in_body = False
+    for at in [at for at, token in enumerate(tokens) if token.text in (";", "atomic", "end")]:
+        before, text = tokens[at - 1].text, tokens[at].text
+        if (before, text) == ("begin", "atomic"):
+            is_in_body = tokens[ends[-1] + 1 if ends else 0].text == "create"
+        elif text == "end" and before in (";", "atomic"):
+            is_in_body = False
+        elif text == ";" and not is_in_body:
+            ends.append(at)
+    return ends
 
 
 def name(text: str) -> str:

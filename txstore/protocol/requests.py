@@ -83,6 +83,7 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
 
     database: str = DEFAULT_DATABASE
     search_path: tuple[str, ...] = ("public",)  # the names of schemas, with the user's name in place of "$user"
+    checks_bodies: bool = True  # the setting check_function_bodies
 
 
 DEFAULT_CONTEXT = StatementContext()

@@ -1,6 +1,6 @@
 -- Prepares the database from which each worker's database is copied (server.py).
 -- Our own objects are in pg_catalog, so that tools do not show them. Those that change something are procedures:
--- a user's statement can call any function, but CALL is refused.
+-- a user's statement can call any function, but no procedure of ours (sandbox.py).
 
 CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
 GRANT CREATE ON SCHEMA public TO txstore;
@@ -242,7 +242,7 @@ CREATE PROCEDURE pg_catalog.txstore_disable_fk_checks() SECURITY DEFINER LANGUAG
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE each record; BEGIN
     FOR each IN SELECT tgrelid::regclass, tgname FROM pg_trigger
-        WHERE tgenabled <> 'D' AND tgfoid::regproc::text ~ 'RI_FKey_(check|noaction)'
+        WHERE tgisinternal AND tgenabled <> 'D' AND tgfoid::regproc::text ~ 'RI_FKey_(check|noaction)'
     LOOP EXECUTE format('ALTER TABLE %s DISABLE TRIGGER %I', each.tgrelid, each.tgname); END LOOP;
 END $$;
 
@@ -301,10 +301,11 @@ CREATE FUNCTION pg_catalog.txstore_rules(tables regclass[], spared regtype[]) RE
             AND (contype = 'c' OR contype = 'n' AND NOT convalidated)
         UNION ALL SELECT oid FROM pg_constraint WHERE conrelid = 0 AND oid >= 16384 AND contypid <> ALL(spared));
 
--- Suspends such rules until `txstore_resume` or the rollback. A domain ignores `conenforced`, but skips a constraint of
+-- Suspends such rules, and the triggers of users, until `txstore_resume` or the rollback. A domain ignores `conenforced`, but skips a constraint of
 -- an unknown kind. An update of pg_class makes the session read a table's definition again.
 CREATE PROCEDURE pg_catalog.txstore_suspend(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    CALL txstore_mute(NULL, false);
     UPDATE pg_constraint SET conenforced = false,
         contype = CASE WHEN conrelid = 0 AND contype = 'c' THEN '-' ELSE contype END WHERE oid = ANY(ids);
     UPDATE pg_type SET typnotnull = false WHERE oid IN (SELECT contypid FROM pg_constraint WHERE oid = ANY(ids));
@@ -315,14 +316,16 @@ CREATE PROCEDURE pg_catalog.txstore_suspend(ids oid[]) SECURITY DEFINER LANGUAGE
         UNION ALL SELECT indrelid FROM pg_index WHERE indexrelid = ANY(ids));
 END $$;
 
-CREATE PROCEDURE pg_catalog.txstore_resume_constraints() SECURITY DEFINER LANGUAGE sql
-    SET search_path = pg_catalog, pg_temp AS $$
+CREATE PROCEDURE pg_catalog.txstore_resume_constraints() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    CALL txstore_unmute();
     WITH resumed AS (UPDATE pg_constraint SET conenforced = true, contype = replace(contype::text, '-', 'c')
             WHERE NOT conenforced RETURNING conrelid, contypid, contype, conkey),
         columns AS (UPDATE pg_attribute SET attnotnull = true
             WHERE (attrelid, attnum) IN (SELECT conrelid, conkey[1] FROM resumed WHERE contype = 'n')),
         types AS (UPDATE pg_type SET typnotnull = true WHERE oid IN (SELECT contypid FROM resumed WHERE contype = 'n'))
-    UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT conrelid FROM resumed) $$;
+    UPDATE pg_class SET relchecks = relchecks WHERE oid IN (SELECT conrelid FROM resumed);
+END $$;
 
 -- Makes the suspended rules apply to the rows that are written from now on. An index that cannot hold the present rows
 -- stays suspended, and gets a substitute if its table is to be `written`.
@@ -425,6 +428,10 @@ CREATE VIEW pg_catalog.txstore_objects (id, kind, schema, word, owner) AS
             WHEN 'v' THEN 'view' ELSE 'other' END, relnamespace, relname,
             (SELECT indrelid FROM pg_index WHERE indexrelid = pg_class.oid)
         FROM pg_class WHERE oid >= 16384 AND relkind <> 'c'
+        UNION ALL SELECT oid, CASE prokind WHEN 'p' THEN 'procedure' WHEN 'a' THEN 'aggregate' ELSE 'function' END,
+            pronamespace, proname, 0 FROM pg_proc WHERE oid >= 16384
+        UNION ALL SELECT oid, 'trigger', (SELECT relnamespace FROM pg_class WHERE oid = tgrelid), tgname, tgrelid
+        FROM pg_trigger WHERE NOT tgisinternal
         UNION ALL SELECT oid, 'foreign key', connamespace, conname, conrelid
         FROM pg_constraint WHERE oid >= 16384 AND contype = 'f'
         UNION ALL SELECT oid, CASE typtype WHEN 'd' THEN 'domain' WHEN 'e' THEN 'type' WHEN 'c' THEN 'type'
@@ -504,7 +511,7 @@ END $$;
 -- Returns the ids of the objects that must exist before this one.
 CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
     WITH own (class, id) AS (
-        VALUES ('pg_class'::regclass, id), ('pg_type'::regclass, id)
+        VALUES ('pg_class'::regclass, id), ('pg_type'::regclass, id), ('pg_proc'::regclass, id), ('pg_trigger'::regclass, id)
         UNION ALL SELECT 'pg_class'::regclass, typrelid FROM pg_type WHERE oid = id
         UNION ALL SELECT 'pg_attrdef'::regclass, oid FROM pg_attrdef WHERE adrelid = id
         UNION ALL SELECT 'pg_constraint'::regclass, oid FROM pg_constraint WHERE conrelid = id AND contype = 'c'
@@ -585,6 +592,8 @@ ELSIF kind = 'foreign key' THEN RETURN (
         'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,
             pg_get_constraintdef(id)) || txstore_constraint_comment(pg_constraint))
     FROM pg_constraint WHERE oid = id);
+ELSIF kind IN ('function', 'procedure', 'aggregate') THEN RETURN txstore_describe_routine(id, kind);
+ELSIF kind = 'trigger' THEN RETURN txstore_describe_trigger(id);
 ELSIF kind = 'sequence' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
         'refused', CASE WHEN seqcycle THEN 'CYCLE' ELSE '' END,
@@ -608,7 +617,7 @@ ELSIF kind = 'view' THEN RETURN (
 ELSIF kind IN ('type', 'domain') THEN RETURN (
     SELECT json_build_object('sql_name', id::regtype, 'needs', txstore_needs(id),
         'refused', CASE WHEN typtype <> 'c' AND typnamespace = 'public'::regnamespace
-            AND EXISTS (SELECT FROM pg_proc WHERE proname = typname AND pronargs = 1)  -- calls would become casts
+            AND EXISTS (SELECT FROM pg_proc WHERE proname = typname AND pronargs = 1 AND oid < 16384)  -- calls would become casts
             THEN 'an enum or a domain with the name of a built-in function' ELSE '' END,
         'script', CASE typtype
         WHEN 'e' THEN txstore_enum(id)

@@ -246,7 +246,7 @@ def _truncates(statements: Sequence[str]) -> bool:
 
 def _unsupported(each: PgObject | None) -> list[str]:
     """Returns the features of an object that the store does not have, although an older version may have taken them."""
-    if each is None:
+    if each is None or each.kind in schema.ROUTINES:
         return []
     checks_sequence = any(map(_CHECKS_SEQUENCE.search, [each.script, *(check.sql for check in each.checks)]))
     return [name for name in (each.unsupported, "a sequence function in a CHECK" if checks_sequence else "") if name]
@@ -256,6 +256,10 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
     """An object may keep the features with which it was `accepted` before."""
     relations = {each.name for each in objects.values() if each.kind in (schema.TABLE, schema.VIEW)}
     for id, each in objects.items():
+        if each.frozen and id in accepted and accepted[id].frozen not in ("", each.frozen):
+            raise NotSupported(
+                f"changing {each.sql_name} while an index or a generated column uses it: drop that first"
+            )
         for feature in _unsupported(each):
             if feature not in _unsupported(accepted.get(id)):
                 raise NotSupported(feature)

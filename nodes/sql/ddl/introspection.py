@@ -101,6 +101,8 @@ class PgObject(msgspec.Struct):
     is_match_full: bool = False
     is_validated: bool = True
     has_action: bool = msgspec.field(default=False, name="acts")
+    # functions; see `txstore_describe_routine`
+    frozen: str = ""
     # sequences
     seq_options: list[int] = msgspec.field(default_factory=list, name="counter")
     restart: int | None = None

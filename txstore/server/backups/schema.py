@@ -13,6 +13,7 @@ from txstore.server.backups.archive import BackupError
 
 RESERVED_PREFIX, STAGED_PREFIX = "txstore_", "#"
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
+TRIGGER = "trigger"
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
 _INTERNAL_TABLES = (
     *COORDINATION_TABLES,
@@ -73,7 +74,7 @@ def pre_data(definitions: list[SchemaObject]) -> Requests:
     keys = {each.needs[0]: each for each in definitions if each.kind == PRIMARY_KEY}
     requests = []
     for each in _in_dependency_order(definitions):
-        if each.kind not in (PRIMARY_KEY, FOREIGN_KEY):
+        if each.kind not in (PRIMARY_KEY, FOREIGN_KEY, TRIGGER):
             first, *others = statements(each.script)
             if each.shard_by:
                 first += f" SHARD BY ({', '.join(Identifier(name).as_string() for name in each.shard_by)})"
@@ -83,14 +84,17 @@ def pre_data(definitions: list[SchemaObject]) -> Requests:
 
 
 def post_data(definitions: list[SchemaObject]) -> Requests:
-    """Foreign keys come last, so that tables and rows can be loaded in any order."""
-    return [statements(each.script) for each in definitions if each.kind == FOREIGN_KEY]
+    """Foreign keys and triggers come last, so that tables and rows can be loaded in any order."""
+    return [statements(each.script) for each in definitions if each.kind in (FOREIGN_KEY, TRIGGER)]
 
 
 def _in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:
     by_name = {each.name: each for each in definitions}
     needs = {each.name: [name for name in each.needs if name in by_name] for each in definitions}
-    return [by_name[name] for name in TopologicalSorter(needs).static_order()]
+    needs_table: dict[str, bool] = {}  # the others come first, because the body of a function may name them
+    for name in TopologicalSorter(needs).static_order():
+        needs_table[name] = by_name[name].kind == TABLE or any(needs_table[each] for each in needs[name])
+    return [by_name[name] for name in sorted(needs_table, key=needs_table.__getitem__)]
 
 
 def statements(script: str) -> list[str]:

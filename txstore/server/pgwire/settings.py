@@ -182,6 +182,7 @@ class SessionSettings:
         styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
         self.context = StatementContext(
+            checks_bodies=self["check_function_bodies"].lower() not in ("off", "false", "no", "0"),
             search_path=("public",) if "public" in self["search_path"] else (),
         )
         self.identities = _identities(self["session_authorization"], self._pid, *[self[name] for name in _ALWAYS_SENT])

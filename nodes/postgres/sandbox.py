@@ -1,0 +1,96 @@
+"""Decides what the code of users may do in the embedded PostgreSQL (decision 021).
+
+With `debug_print_parse`, PostgreSQL sends the tree of each statement before it runs that, with the stack of calls. So
+the statement that would switch these reports off is reported too. Code can add lines to its stack, but not remove any.
+
+*Invariant*: after a forbidden statement the connection is closed without a commit, and nothing that it sent is used.
+No exception handler can prevent that.
+"""
+
+from __future__ import annotations
+
+import re
+
+FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
+PARSED, PLANNED = "parse tree:", "plan:"  # the titles of reports
+WATCH_SQL = "SET client_min_messages = log; SET debug_print_parse = on"
+
+_PLPGSQL_FRAME = re.compile(r"^PL/pgSQL function (?!txstore_\w+\()", re.M)
+_SQL_FRAME = re.compile(r'^SQL function "(?!txstore_).{1,63}?" (?:statement|during startup)', re.M | re.S)
+_UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
+_RELATION = re.compile(r" :relid (\d+) ")
+_CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
+_WRITE = re.compile(r" :resultRelation [1-9]")
+_KEYWORD = re.compile(r"\{SQLVALUEFUNCTION :op ([0-8]|12|13) ")  # the clock, SESSION_USER and CURRENT_CATALOG
+_SETTING = re.compile(r"\{VARIABLESETSTMT :kind \d+ :name (\S+)")
+_HARMLESS_SETTING = re.compile(
+    r"<>|search_path|timezone|(date|interval)style|work_mem|jit|row_security|enable_\w+|(lock|statement)_timeout"
+    r"|plpgsql\.\w+",
+    re.I,
+)
+_RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')
+_NAMES = {
+    "VARIABLESETSTMT": "SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
+    "CONSTRAINTSSETSTMT": "SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
+    "NOTIFYSTMT": "NOTIFY in dynamic SQL or in an SQL function: use pg_notify",
+}
+
+
+def user_frames(stack: str) -> int:
+    """Returns the number of running routines that are not ours, or more."""
+    return len(_PLPGSQL_FRAME.findall(stack)) + len(_SQL_FRAME.findall(stack))
+
+
+def utility_of(tree: str) -> str:
+    """Returns the kind of a utility statement, or "" for a query."""
+    return found[1] if (found := _UTILITY.match(tree)) else ""
+
+
+def relations_in(tree: str) -> list[str]:
+    """Returns the ids of the users' tables, views and sequences."""
+    return [id for id in _RELATION.findall(tree) if int(id) >= FIRST_USER_ID]
+
+
+class Sandbox:
+    """Lets code only compute, as it must in an index, in a generated column and during a schema change. Nobody gathers
+    rows for it there. Methods return the name of the feature that they refuse, or ""."""
+
+    def on_tree(self, title: str, tree: str, stack: str) -> str:
+        if title != PARSED:
+            return ""
+        utility = utility_of(tree)
+        if refusal := _refused_definition(utility, tree):
+            return refusal
+        if not stack or not user_frames(stack):
+            return ""
+        if utility and not (utility == "CALLSTMT" and min(map(int, _CALLED.findall(tree)), default=0) >= FIRST_USER_ID):
+            return self._on_utility(utility, stack)
+        if _KEYWORD.search(tree):
+            return "a keyword such as CURRENT_TIMESTAMP in dynamic SQL: use a function such as now()"
+        return self._on_query(tree, stack)
+
+    def on_message(self, fields: dict[str, str]) -> None:
+        """Gets every other message that is no error."""
+
+    def _on_utility(self, utility: str, stack: str) -> str:
+        statement = stack.partition("\nPL/pgSQL function ")[0]
+        return _NAMES.get(utility) or f"this command within a function ({statement:.200}): send it by itself"
+
+    def _on_query(self, tree: str, stack: str) -> str:
+        if not relations_in(tree) and not _WRITE.search(tree):
+            return ""
+        return (
+            "a function that uses tables in an index, a generated column, a schema change or TRUNCATE:"
+            " add a CHECK as NOT VALID, fill a column with UPDATE, or use DELETE"
+        )
+
+
+def _refused_definition(utility: str, tree: str) -> str:
+    if utility in ("CREATEFUNCTIONSTMT", "ALTERFUNCTIONSTMT"):
+        for name in _SETTING.findall(tree):
+            if not _HARMLESS_SETTING.fullmatch(name):
+                return f"the setting {name} in a SET clause of a function"
+    is_renamed = utility == "RENAMESTMT" and "{OBJECTWITHARGS " in tree and " :newname txstore_" in tree
+    if is_renamed or (utility in ("CREATEFUNCTIONSTMT", "DEFINESTMT") and _RESERVED_NAME.search(tree)):
+        return "a function whose name begins with txstore_"
+    return ""
