@@ -60,6 +60,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
+from txstore.protocol.effects import NEEDS_LOCK
 from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
 from txstore.protocol.workload import SYSTEM_PREFIX
 
@@ -161,9 +162,10 @@ class Gateway(Services):
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = result.info.code if isinstance(result, StoreError) else result.state
-        if one_shot.kind != "read" or not one_shot.is_on_system_table():
-            self.host.counts.finished(one_shot.kind, outcome, seconds)
-        self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, is_failed=isinstance(result, StoreError))
+        if isinstance(result, Reply) or NEEDS_LOCK not in result.info.detail:  # otherwise it will come again
+            if one_shot.kind != "read" or not one_shot.is_on_system_table():
+                self.host.counts.finished(one_shot.kind, outcome, seconds)
+            self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, isinstance(result, StoreError))
         if (on_end := self.requests.pop(one_shot, None)) is not None:
             self._in_flight[one_shot.user] -= 1
             on_end(result)

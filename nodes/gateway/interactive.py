@@ -56,6 +56,7 @@ from txstore.errors import (
 from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
 from txstore.protocol.classifier import DDL
+from txstore.protocol.effects import NEEDS_LOCK, NEXTVAL, SETVAL, compacted
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
 from txstore.protocol.requests import (
     ABORTED,
@@ -143,6 +144,7 @@ class InteractiveTxn:
 
     def _dispatch(self, message: TxnRequest, deadline: int) -> None:
         self.held_locks, self.lock_wait = message.held_locks, None
+        self._access.returns_effects = message.op == RUN
         if message.op == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
@@ -209,6 +211,9 @@ class InteractiveTxn:
         self._access.snapshot = None
         statistics = self._registry.gateway.statistics
         bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6
+        if isinstance(results, StoreError) and NEEDS_LOCK in results.info.detail and not self.is_done:
+            self._respond(results)  # the statement is undone, and will come again
+            return
         statistics.record_run(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
         if isinstance(results, StoreError):
             statistics.record_abort(bounds, self.user)
@@ -232,7 +237,9 @@ class InteractiveTxn:
     def _rollback_to(self, name: str) -> None:
         if name not in self.session.savepoints:
             raise BadRequest(f"savepoint {name[:63]!r} does not exist", sqlstate="3B001")
+        drawn = [each for each in self._access.effects if each.kind in (NEXTVAL, SETVAL)]
         self._access.rollback_to(name)
+        self._access.effects = compacted(self._access.effects + drawn)
         self._is_failed = False
         self._respond([])
 
@@ -246,7 +253,7 @@ class InteractiveTxn:
             self._task = Task(
                 self._check_with_ddl(self._ddl, conditions, deadline), partial(self._on_checked, deadline)
             )
-        elif conditions or self._access.deferred:
+        elif conditions or self._access.notifies or self._access.deferred:
             checking = self._execution(deadline).check_and_prepare(conditions, self._now_us)
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:

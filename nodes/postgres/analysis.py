@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from nodes.postgres import effects
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql
 from nodes.postgres.database import EmbeddedDatabase, type_id
@@ -275,6 +276,9 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
     statement = _generic_plan(database, sql, loaded)
     gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
     planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
+    called = {database.function(node["funcid"]) for node in tree.walk(statement) if node[""] == "FUNCEXPR"}
+    gather_plan.notifies = "pg_notify" in called
+    gather_plan.has_effects = any(map(effects.FUNCTIONS.fullmatch, called))
     planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
     gathered = planner.plan
     if plan.pushdown is not None and not in_pages and not uses_index(gathered):

@@ -86,6 +86,7 @@ class PostgresConnection:
         self.sandbox = sandbox.Sandbox()
         self.is_watched = False
         self._refusal = ""  # of the sandbox
+        self.effects: list[bytes] = []  # see effects.py
         until = time.monotonic() + CONNECT_S
         while True:
             try:
@@ -119,6 +120,9 @@ class PostgresConnection:
             self._refusal = self._examine(notice)
 
     def _examine(self, notice: Result) -> str:
+        if notice.error_field(DiagnosticField.SQLSTATE) == b"TX001":
+            self.effects.append(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
+            return ""
         if notice.error_field(DiagnosticField.SOURCE_FUNCTION) != b"elog_node_display":
             self.sandbox.on_message({name: text for name, code in _NOTICE.items() if (text := _field(notice, code))})
             return ""

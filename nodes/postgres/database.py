@@ -35,7 +35,8 @@ MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300
 
 _READS_CATALOGS = re.compile(
-    r"\bpg_(?!sleep|c_utf8|unicode_fast)\w+|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
+    r"\bpg_(?!sleep|c_utf8|unicode_fast|notify|advisory|try_advisory)\w+"
+    r"|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
 )
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
 

@@ -17,7 +17,7 @@ import xxhash
 
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES, is_overflow, overflow
-from nodes.postgres import loader
+from nodes.postgres import effects, loader
 from nodes.postgres.connection import CHUNK_ROWS, Cells, PostgresLost, Result, quote_literal, result_too_large, size_of
 from nodes.postgres.context import enter, enter_sql, leave, leave_sql
 from nodes.postgres.database import EmbeddedDatabase
@@ -37,6 +37,7 @@ from nodes.sql.schema import NO_LAYER, TEXT, CatalogLayer, SequenceState, TableD
 from nodes.sql.sequences import definition_of
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
+from txstore.protocol.effects import Effect
 from txstore.protocol.json_values import large_as_text
 from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.requests import SPOOLED, Column
@@ -71,6 +72,7 @@ class GatherResult(msgspec.Struct, array_like=True):
     needed_tables: set[int] = set()  # the ids of tables for which there would be too many `dependent_reads`
     locked_files: list[str] = []  # each has ChosenRows, in place of `locked`
     touched: dict[int, bytes] = {}  # the packed rows that it has changed or locked; all, for a table that is missing
+    effects: list[Effect] = []
 
 
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
@@ -101,6 +103,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     spool: SpoolCursor | None = None  # where the rest of a large result may go
     lists_touched: bool = False  # asks for `GatherResult.touched`
     layer: CatalogLayer = NO_LAYER
+    earlier_effects: list[Effect] = []
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
@@ -140,6 +143,7 @@ class Evaluation:
             each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
         }
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
+        database.connection.effects.clear()
         try:
             before = self._fill()
             found = self._execute(before)
@@ -147,7 +151,8 @@ class Evaluation:
             raise
         except StoreError as error:
             error.info.detail.pop("position", None)
-            found = GatherResult(error=error.info)
+            lock_calls, lock_needed = effects.of_failure(database.connection)
+            found = GatherResult(error=(lock_needed or error).info, effects=lock_calls)
         finally:
             for stored in (plan.tables[at] for at in plan.written):
                 filled[stored.table.sql_name] += self._added
@@ -155,6 +160,7 @@ class Evaluation:
         found.spooled_pages = self._spooled_pages
         if plan.sequences and before is not None and database.connection.is_open:
             found.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
+            found.effects += effects.of_sequences(database.connection, plan, found.seq_states)
         if found.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
             self._find_conflicts(found, filled)
         return found
@@ -211,6 +217,7 @@ class Evaluation:
         filled = self._select_all(tracked, "")
         sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
         found = self._result(sql)
+        found.effects = effects.reported(self._database.connection, self._plan)
         self._add_locked(found, free)
         if tracked:
             found.touched = self._touched(tracked, filled)
@@ -328,7 +335,9 @@ class Evaluation:
 
     def _session_sql(self) -> str:
         plan, work = self._plan, self._work
-        script = [loader.set_clock_sql(work.gathered.values[-1], work.gathered.session, work.gathered.statement_us)]
+        session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
+        script = [loader.set_clock_sql(work.gathered.values[-1], session, work.gathered.statement_us)]
+        script += [effects.begin_sql(work.is_dry_run)]
         script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []

@@ -417,5 +417,6 @@ class Binder:
         )
         bound.text, bound.catalog = plan.text, 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters
-        bound.description = Description(parameters, reads_catalogs, plan.type_ids)
+        only_session = plan.gathered is not None and plan.gathered.has_effects and not plan.entries
+        bound.description = Description(parameters, reads_catalogs, plan.type_ids, only_session)
         return bound

@@ -243,6 +243,8 @@ class GatherPlan(msgspec.Struct, array_like=True):
     projections: dict[int, tuple[int, ...]] = {}
     inline: InlineSelect | InlineInsert | InlineUpdate | None = None
     context: StatementContext = DEFAULT_CONTEXT
+    has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
+    notifies: bool = False
 
     @property
     def scanned_tables(self) -> list[int]:
@@ -326,6 +328,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     lock_timeout_ms: int = 0
     may_spool: bool = False
     drawn: list[SequenceState] = []  # the states before the values that it has already taken from its sequences
+    unused: dict[int, tuple[int, bool, int]] | None = None  # the `blocks` of a run that needed an advisory lock
 
 
 class BoundStatement(msgspec.Struct, array_like=True):

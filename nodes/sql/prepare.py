@@ -207,6 +207,9 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         bound.gathered.statement_us, bound.gathered.session = statement.statement_us, statement.session
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
         bound.gathered.is_restore = statement.is_restore
+        bound.gathered.unused = statement.drawn
+        if bound.gathered.plan.notifies and not statement.session and not bound.is_explained:
+            bound.reads_only = False  # the gateway writes the notifications
         bound.gathered.may_spool = statement.may_spool or statement.page is not None
     bound.as_text = statement.as_text
     bound.from_json = statement.from_json and not statement.as_text

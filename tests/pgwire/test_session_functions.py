@@ -32,10 +32,9 @@ def test_views_and_defaults_see_the_settings_of_the_session(connection: psycopg.
             assert connection.execute(sql).fetchall() == connection.execute(f"SELECT {seen}").fetchall()
 
 
-@pytest.mark.parametrize("name", ["txstore.max_staleness_ms", "txstore.session"])
-def test_a_view_is_refused_a_setting_that_it_cannot_know(connection: psycopg.Connection[Any], name: str) -> None:
-    connection.execute(f"CREATE OR REPLACE VIEW unknown AS SELECT current_setting('{name}', true)")
-    with pytest.raises(psycopg.errors.FeatureNotSupported, match=name):
+def test_a_view_is_refused_a_setting_of_the_embedded_postgresql(connection: psycopg.Connection[Any]) -> None:
+    connection.execute("CREATE VIEW unknown AS SELECT current_setting('txstore.session', true)")
+    with pytest.raises(psycopg.errors.FeatureNotSupported, match=r"txstore\.session"):
         connection.execute("TABLE unknown")
     assert connection.execute("SELECT current_setting('txstore.typo', true) || ''").fetchone() == (None,)
 

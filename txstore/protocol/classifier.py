@@ -45,7 +45,7 @@ _SUPPORTED_DDL = re.compile(
     r"|(create( or replace)?|alter|drop) (function|procedure|routine|aggregate|(constraint )?trigger)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
 )
-_MAY_WRITE = re.compile(r"\b(for|nextval|setval)\b", re.I)
+_MAY_WRITE = re.compile(r"\b(for|nextval|setval|pg_notify)\b", re.I)
 
 
 def classify(tokens: list[str]) -> tuple[str, str]:
@@ -112,7 +112,7 @@ def is_plain_select(sql: str) -> bool:
     if sql[:6].lower() != "select":
         return False
     lower = sql.lower()  # these searches are faster than the pattern
-    return ("for" not in lower and "val" not in lower) or _MAY_WRITE.search(sql) is None
+    return ("for" not in lower and "val" not in lower and "notify" not in lower) or _MAY_WRITE.search(sql) is None
 
 
 def _first_tokens(sql: str, count: int, skipping: str) -> list[str]:

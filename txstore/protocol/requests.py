@@ -14,6 +14,8 @@ from typing import Any
 
 import msgspec
 
+from txstore.protocol.effects import Effect
+
 Value = Any
 Params = list[Value] | dict[str, Value]
 
@@ -130,6 +132,7 @@ class Statement(msgspec.Struct, array_like=True):
     may_spool: bool = False  # a large result may have a `next`, even without a `page`
     is_read_committed: bool = False  # a plain query that is a call of its own reads a fresh snapshot, without locks
     lacks: tuple[str, ...] = ()  # a node sets this to the rights that the sender does not have
+    drawn: dict[int, tuple[int, bool, int]] | None = None  # see DRAWN in effects.py
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -184,6 +187,7 @@ class Description(msgspec.Struct, array_like=True, frozen=True):
     parameters: list[str]
     reads_catalogs: bool
     type_ids: dict[int, int] = {}
+    only_changes_session: bool = False  # it has effects (effects.py), and uses no object of a user
 
 
 class Result(msgspec.Struct, array_like=True):
@@ -198,6 +202,7 @@ class Result(msgspec.Struct, array_like=True):
     json: bytes = b""
     next: bytes = b""
     description: Description | None = None
+    effects: list[Effect] = []  # only for a statement with a `session`
 
 
 Results = Any

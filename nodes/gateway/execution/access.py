@@ -23,6 +23,7 @@ from nodes.sql.gather.constraints import ConstraintCheck, merge_check
 from nodes.sql.gather.reads import FragmentsByShard
 from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
+from txstore.protocol.effects import NOTIFY, Effect
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # No table has the id 0. A shard refuses this step, and does so only after a read index
@@ -32,7 +33,9 @@ _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
 NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
-_SavedState = tuple[list[ConstraintCheck], dict[str, bool], frozenset[tuple[str, int]], PrivateCatalog | None]
+_SavedState = tuple[
+    list[ConstraintCheck], dict[str, bool], frozenset[tuple[str, int]], PrivateCatalog | None, list[Effect]
+]
 
 
 class _Restart(Exception):
@@ -58,6 +61,7 @@ class SnapshotAccess:
         self.mode = SNAPSHOT  # see nodes/gateway/dispatch/reads.py
         self.is_single_statement = False
         self.bytes_read = 0
+        self.effects: list[Effect] = []  # of its statements so far
         self.txn = b""  # see SnapshotRead
         self.shards: set[str] = set()
         self._reads, self._user, self._as_of, self._staleness = reads, user, as_of, staleness
@@ -98,7 +102,10 @@ class LockingAccess:
         self.snapshot: SnapshotAccess | None = None  # of the running statement, under READ COMMITTED
         # The states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
         self.sequences: dict[int, dict[int, SequenceState]] = {}
-        # These four are replaced, never modified, so that a savepoint can keep them.
+        self.returns_effects = False  # an SQL session keeps them itself (effects.py)
+        self.sender = 0, ""  # the process id and the database of its notifications
+        # The following are replaced, never modified, so that a savepoint can keep them.
+        self.effects: list[Effect] = []
         self.catalog: PrivateCatalog | None = None  # once it has changed the schema
         self.written: frozenset[tuple[str, int]] = frozenset()  # the shards and ids of tables
         self.deferred: list[ConstraintCheck] = []
@@ -197,12 +204,16 @@ class LockingAccess:
     def savepoint(self, name: str) -> None:
         self.session.savepoint(name)
         self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
-        self._saved[name] = self.deferred, self._modes, self.written, self.catalog
+        self._saved[name] = self.deferred, self._modes, self.written, self.catalog, self.effects
 
     def rollback_to(self, name: str) -> None:
         """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.rollback_to(name)
-        self.deferred, self._modes, self.written, self.catalog = self._saved[name]
+        self.deferred, self._modes, self.written, self.catalog, self.effects = self._saved[name]
+
+    @property
+    def notifies(self) -> bool:
+        return any(each.kind == NOTIFY for each in self.effects)
 
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
         """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""

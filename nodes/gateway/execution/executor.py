@@ -22,13 +22,15 @@ from nodes.gateway.execution.access import (
     ShardAccess,
     SnapshotAccess,
 )
+from nodes.gateway.execution.effects import notifying_statements
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, SnapshotSearchExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.sql.plan import BoundStatement
 from nodes.workers.tasks import results_too_large
-from txstore.errors import LockLost, StoreError, TooLarge
+from txstore.errors import LockLost, NotSupported, StoreError, TooLarge
+from txstore.protocol.effects import NEEDS_LOCK
 from txstore.protocol.requests import Result, Results, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -121,7 +123,13 @@ class Executor:
         assert isinstance(access, LockingAccess), "only steps can be undone"
         access.session.lock_timeout_ms = statements[0].lock_timeout_ms
         work = partial(self._plan_and_run, access, statements, now_us, on_planned, bounds)
-        return await access.as_statement(work, self._deadline)
+        try:
+            return await access.as_statement(work, self._deadline)
+        except NotSupported as error:
+            failure = error
+        if NEEDS_LOCK in failure.info.detail:  # the holder of that lock may need the same rows
+            await access.release_statement(self._deadline)
+        raise failure
 
     async def _plan_and_run(
         self,
@@ -184,7 +192,7 @@ class Executor:
         preparing = PreparingAccess(access)
         reads = ShardReads(self._gateway.statements, preparing, self._user, self._deadline)
         with suppress(StalePlan, StoreError):
-            if not conditions and await reads.pass_in_one_round(access.deferred):
+            if not conditions and not access.notifies and await reads.pass_in_one_round(access.deferred):
                 return
         if preparing.has_run:
             await access.unprepare(self._deadline)
@@ -200,6 +208,8 @@ class Executor:
             await access.with_verified_errors(checking, self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing
             raise table_changed() from None
+        if last := await notifying_statements(self._gateway, access, self._deadline):
+            await self.run_with_locks(last, now_us, lambda bounds: None)
         try:
             if conditions:
                 await self.run_with_locks(conditions, now_us, lambda bounds: None)

@@ -27,6 +27,7 @@ from nodes.core.limits import is_overflow
 from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.access import LockingAccess, ReadCommittedAccess, SearchAbandoned, SnapshotAccess
+from nodes.gateway.execution.effects import earlier_effects, record_effects
 from nodes.gateway.execution.inline import InlineExecutor
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
@@ -50,6 +51,7 @@ from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
+from txstore.protocol.effects import DRAWN, EFFECTS, NEEDS_LOCK, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, Result
 
@@ -99,6 +101,7 @@ class GatherExecutor:
         self._ranges: SequenceRanges | None = None
         self._spools: list[str] = []  # the directories that may hold results
         self._checks: list[ConstraintCheck] = []
+        self._page_effects: list[Effect] = []  # of the pages that are written
         self._needed = 0  # the rows that LIMIT and OFFSET take together
 
     async def run(self) -> msgspec.Raw:
@@ -106,6 +109,8 @@ class GatherExecutor:
         themselves, or the error for the client."""
         try:
             found = await self._run_and_check()
+            if found.effects and not self._bound.is_explained:
+                found.result = record_effects(self._reads.access, self._gathered, found.effects, found.result)
             if found.spooled_pages:
                 access = self._reads.access
                 if isinstance(access, LockingAccess):
@@ -178,6 +183,8 @@ class GatherExecutor:
 
     def _may_use_cache(self) -> bool:
         plan = self._plan
+        if plan.has_effects:
+            return False
         if plan.written or plan.sequences or plan.skip_locked_scans or self._catalog_ts or self._bound.catalog >= 0:
             return False
         is_locking = self._bound.is_explained and any(scan.writes for scan in plan.scans)
@@ -255,6 +262,7 @@ class GatherExecutor:
                 continue
             await self._write(found)
             pages.advance(scans[paged_scan])
+            self._page_effects = found.effects = compacted(self._page_effects + found.effects)
             if not pages.after:
                 return found
             prior_result = bytes(found.result)
@@ -342,7 +350,12 @@ class GatherExecutor:
         if found.error is not None and plan.skip_locked_scans and is_truncated:
             raise _RetrySkipLocked(GROWTH)  # the cause may be that a subquery has found too few rows
         self._ranges = None
-        await ranges.store_setval(found.seq_states)
+        if found.error is not None and self._gathered.session and not self._bound.is_explained:
+            found.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + found.effects
+        if found.error is not None and NEEDS_LOCK in found.error.detail:
+            found.error.detail[DRAWN] = ranges.blocks()
+        else:
+            await ranges.store_setval(found.seq_states)
         if found.error is not None:
             raise StoreError.of(found.error)
         return found
@@ -365,6 +378,7 @@ class GatherExecutor:
         work.as_json = bound.from_json and is_last and not bound.is_explained
         work.as_text = bound.as_text
         work.is_dry_run, work.explains = bound.is_explained, explains
+        work.earlier_effects = earlier_effects(self._reads.access) + self._page_effects
         work.catalog_ts, work.user = self._catalog_ts, self._reads.user
         if isinstance(access := self._reads.access, LockingAccess) and access.catalog is not None:
             work.layer = access.catalog.layer

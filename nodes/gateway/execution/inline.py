@@ -23,9 +23,11 @@ from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import NeedsPostgres, RowUpdate, Writes
 from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.schema import DEFERRED, ForeignKeyDef, Fragment, ShardRows
+from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
 from txstore.errors import ErrorInfo, LockNotAvailable, StoreError, internal_error
+from txstore.protocol.effects import NEXTVAL, Effect
 from txstore.protocol.requests import Result
 
 SAVEPOINT = "inline".ljust(64)  # no client can use so long a name
@@ -58,7 +60,8 @@ class InlineExecutor:
 
     def _result(self, returned: list[rows.Row], count: int, checks: list[ConstraintCheck]) -> GatherResult:
         result = _as_result(self._bound, ShardRows(returned, count))
-        return GatherResult(msgspec.Raw(msgspec.msgpack.encode(result)), count, checks=checks)
+        encoded = msgspec.Raw(msgspec.msgpack.encode(result))
+        return GatherResult(encoded, count, checks=checks, effects=_drawn_values(self._gathered))
 
     # -- writes in steps
 
@@ -210,7 +213,20 @@ class SingleRound:
                 parents = [row[1] for shard, at in places for row in decoded(found[shard])[at].rows]
                 _verify_parents(check, parents, writes.added)
         self._bound.row_count = returned.row_count
-        return _as_result(self._bound, returned)
+        result, gathered = _as_result(self._bound, returned), self._bound.gathered
+        if gathered is not None and gathered.session:
+            result.effects = _drawn_values(gathered)
+        return result
+
+
+def _drawn_values(gathered: GatherStatement) -> list[Effect]:
+    """Returns the last value that an inline INSERT has taken from each sequence, in the order of its draws."""
+    plan, found = gathered.plan, list[Effect]()
+    draws = plan.inline.draws if isinstance(plan.inline, InlineInsert) else []
+    for at in list(dict.fromkeys(draws[::-1]))[::-1]:
+        sequence, count = plan.sequences[at]
+        found.append(Effect(NEXTVAL, str(sequence.id), str(after(sequence, gathered.drawn[at], count).last_value)))
+    return found
 
 
 def _as_result(bound: BoundStatement, returned: ShardRows) -> Result:

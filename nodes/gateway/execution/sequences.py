@@ -257,6 +257,7 @@ class SequenceRanges:
         ]
         self._counts = [0] * len(definitions)
         self._drawn = gathered.drawn
+        self._unused = gathered.unused or {}
         self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
 
     async def begin(self, snapshot: ShardReads | None, context: ReadContext) -> None:
@@ -266,10 +267,18 @@ class SequenceRanges:
                 self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, context)
             elif self._drawn:
                 self.starts[at], self._counts[at] = self._drawn[at], count
+            elif sequence.id in self._unused:
+                last_value, is_called, self._counts[at] = self._unused.pop(sequence.id)
+                self.starts[at] = SequenceState(last_value, is_called)
             elif count > 0 and not self._is_dry:
                 await self._take(at, count)
             else:
                 self.starts[at] = self._seen.get(sequence.id, self.starts[at])
+
+    def blocks(self) -> dict[int, tuple[int, bool, int]]:
+        """Returns the state before the values that it has taken, and their number, by the id of each sequence."""
+        taken = zip(self._plan.sequences, self.starts, self._counts, strict=True)
+        return {each.id: (start.last_value, start.is_called, count) for (each, _), start, count in taken if count}
 
     async def _read(self, sequence: TableDef, snapshot: ShardReads | None, context: ReadContext) -> SequenceState:
         """Returns the newest state, as PostgreSQL does, or the snapshot's if DDL has changed the sequence since."""

@@ -44,6 +44,10 @@ CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTA
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
         '|quote_all_identifiers|xml.*|password_encryption|role|session_replication_role)$');
 
+-- Returns whether a setting is an application's own, such as app.tenant.
+CREATE FUNCTION pg_catalog.txstore_is_custom(name text) RETURNS bool IMMUTABLE LANGUAGE sql
+    RETURN name ~* '^(?!(txstore|plpgsql|auto_explain)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+$';
+
 -- The client's session comes with each statement. It is NULL while PostgreSQL plans, and while rows are filled in.
 CREATE FUNCTION pg_catalog.txstore_session() RETURNS json STABLE LANGUAGE sql
     RETURN nullif(current_setting('txstore.session', true), '')::json;
@@ -76,8 +80,13 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
     CALL txstore_replace('pg_available_extension_versions()', 'RETURN');
     CALL txstore_replace('current_setting(text)', 'RETURN current_setting($1, false)');
     CALL txstore_replace('current_setting(text, bool)', $b$
-        IF txstore_session() -> 'settings' -> lower($1) IS NOT NULL THEN
+        IF txstore_is_custom($1) AND txstore_real_current_setting($1, true) <> '' THEN  -- a function has set it
+            RETURN txstore_real_current_setting($1);
+        ELSIF txstore_session() -> 'settings' -> lower($1) IS NOT NULL THEN
             RETURN txstore_session() -> 'settings' ->> lower($1);
+        ELSIF txstore_is_custom($1) THEN
+            IF $2 OR txstore_session() IS NULL THEN RETURN NULL; END IF;
+            RAISE undefined_object USING MESSAGE = format('unrecognized configuration parameter "%s"', $1);
         ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) THEN
             RETURN txstore_real_current_setting($1, $2);
         ELSIF ($1 !~* '^txstore\.' OR txstore_session() -> 'settings' -> 'transaction_isolation' IS NOT NULL)  -- all came
@@ -228,7 +237,7 @@ CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER 
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
     PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE datname = current_database() AND pid <> txstore_real_pg_backend_pid() AND usename = 'txstore';
-    PERFORM pg_advisory_lock(0);
+    PERFORM txstore_real_pg_advisory_lock(0);
     IF NOT has_database_privilege('txstore', current_database(), 'CREATE') THEN
         EXECUTE format('GRANT CREATE ON DATABASE %1$I TO txstore; REVOKE TEMPORARY ON DATABASE %1$I FROM PUBLIC',
             txstore_real_current_database());
@@ -449,7 +458,7 @@ CREATE FUNCTION pg_catalog.txstore_comment(target text, comment text) RETURNS te
 -- Returns the last value that a sequence gave since DISCARD SEQUENCES, or NULL. With CACHE, its own state is ahead.
 CREATE FUNCTION pg_catalog.txstore_last_value(id regclass) RETURNS int8 STABLE LANGUAGE plpgsql SECURITY DEFINER
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    RETURN currval(id); EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN NULL;
+    RETURN txstore_real_currval(id); EXCEPTION WHEN object_not_in_prerequisite_state THEN RETURN NULL;
 END $$;
 
 CREATE FUNCTION pg_catalog.txstore_constraint_comment(c pg_constraint) RETURNS text STABLE LANGUAGE sql

@@ -20,7 +20,7 @@ UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
 _FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number
 _SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
 _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
-             "timeofday", "array_sample", "array_shuffle")  # fmt: skip
+             "timeofday", "array_sample", "array_shuffle", "currval", "lastval")  # fmt: skip
 
 
 class GatherPlanner:
@@ -141,6 +141,8 @@ class GatherPlanner:
         """Every page evaluates the inputs of joins and the subqueries again, and they must give the same rows."""
         nodes = list(tree.walk([source["lefttree"], source["righttree"], source.get("subplan"), subplans]))
         names = {self._names.function(node["funcid"]) for node in nodes if node[""] == "FUNCEXPR"}
+        if self.plan.has_effects:
+            return False
         return names.isdisjoint(_VOLATILE) and all(node[""] != "SAMPLESCAN" for node in nodes)
 
     def _paged(self, write: Node, drivers: list[int]) -> int:

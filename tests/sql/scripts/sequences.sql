@@ -46,7 +46,5 @@ ALTER SEQUENCE s AS int -- fails
 ALTER SEQUENCE s RESTART CACHE 5
 SELECT nextval('s')::int FROM generate_series(1, 3)
 SELECT last_value FROM s
-SELECT currval('s') -- refused
-SELECT lastval() -- refused
 CREATE TABLE u (a int CHECK (a < nextval('s'))) -- refused
 CREATE DOMAIN d AS int CHECK (VALUE < nextval('s')) -- refused

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from itertools import pairwise
 from sys import getsizeof
@@ -21,13 +21,10 @@ SHORT_TOKENS = 100
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
 CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 4_000
 
-_ADVISORY = ("advisory_lock", "try_advisory_lock", "advisory_xact_lock", "try_advisory_xact_lock", "advisory_unlock")
-ADVISORY = frozenset(f"pg_{function}{mode}" for function in _ADVISORY for mode in ("", "_shared"))
-
 _SESSION_FUNCTIONS = frozenset((
     "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
-    "session_user", "current_database", "pg_notify", "pg_listening_channels", "pg_cancel_backend",
-    "pg_terminate_backend", *ADVISORY,
+    "session_user", "current_database", "pg_listening_channels", "pg_cancel_backend",
+    "pg_terminate_backend",
 ))  # fmt: skip
 CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
 _PARAMETER = re.compile(r"\$[0-9]{1,9}")
@@ -38,7 +35,6 @@ _STRING = re.compile(
 )
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_(?!c_utf8)|information_schema|regclass|regtype|_description", re.I)
-_SETTINGS = re.compile("current_setting|current_schema|pg_settings|pg_show_all_settings|pg_client_encoding", re.I)
 
 
 class SqlCommand(NamedTuple):
@@ -55,7 +51,6 @@ class SqlCommand(NamedTuple):
     returns_rows: bool = False
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
-    reads_settings: bool = False
     is_concurrent: bool = False  # it creates or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
 
@@ -156,7 +151,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
         found = found._replace(is_concurrent=("index", "concurrently") in pairwise(keywords[:4]))
     elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
         found = found._replace(locks_rows=True)
-    return found._replace(reads_settings=True) if _SETTINGS.search(sql) else found
+    return found
 
 
 def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
@@ -284,19 +279,6 @@ class TokenStream:
         position = command.start + (command.tokens[self.at].start if word else len(command.sql)) + 1
         where = f'at or near "{word:.80}"' if word else "at end of input"
         return BadRequest(f"syntax error {where}", sqlstate="42601", detail={"position": position})
-
-
-def first_call(command: SqlCommand, functions: Collection[str]) -> tuple[str, str, TokenStream]:
-    """Reads a SELECT that begins with a call of one of the functions. Returns that function, the text of its arguments,
-    and the tokens after them. Raises BadRequest for any other statement."""
-    tokens = TokenStream(split(command.sql)[0])  # the casts of its parameters have moved its tokens
-    tokens.expect("select")
-    tokens.take("pg_catalog .")
-    function = tokens.expect(*functions)
-    tokens.expect("(")
-    at = tokens.at
-    tokens.skip_parentheses()
-    return function, tokens.text_since(at)[:-1], tokens
 
 
 def _unescaped(found: re.Match[str]) -> str:

@@ -48,7 +48,7 @@ MAX_VALUE_BYTES = MAX_MESSAGE_BYTES  # of the texts that a message's binary valu
 _PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
 _PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
 # No rollback undoes these.
-_NONTRANSACTIONAL_CALL = re.compile("advisory_(un)?lock|(cancel|terminate)_backend|fence", re.I)
+_NONTRANSACTIONAL_CALL = re.compile("(cancel|terminate)_backend|fence", re.I)
 UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
 _UNKNOWN = 705  # the type of a string literal
 

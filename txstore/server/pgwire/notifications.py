@@ -20,43 +20,41 @@ import msgspec
 
 from txstore.client.aio import AsyncCluster
 from txstore.client.feeds import FeedReader
-from txstore.errors import BadRequest, StoreError, TooLarge, Unavailable
-from txstore.protocol.classifier import UTILITY
+from txstore.errors import StoreError, TooLarge, Unavailable
 from txstore.protocol.feed import Changes
-from txstore.protocol.requests import Column, Request, Result, Statement
+from txstore.protocol.notifications import (
+    CREATE_TABLE,
+    ENTRY_BYTES,
+    SLOTS,
+    TABLE,
+    bytes_of,
+    check_size,
+    notify_statements,
+)
+from txstore.protocol.requests import Request, Statement
 from txstore.server.pgwire import settings as guc
-from txstore.server.pgwire.commands import SqlCommand, first_call, split
 from txstore.server.pgwire.errors import FatalError, sql_error
 from txstore.server.pgwire.settings import SessionSettings
-from txstore.server.pgwire.store.result_sets import ResultSet
-from txstore.server.pgwire.store.transactions import NotifyAction, Params, TransactionManager
+from txstore.server.pgwire.store.transactions import NotifyAction, TransactionManager
 from txstore.server.pgwire.users import MAX_INLINE_BYTES, MAX_USER_MEMORY_BYTES, RECHECK_INTERVAL_S, UserState
 from txstore.server.pgwire.wire import messages
 from txstore.server.pgwire.wire.channel import FrontendChannel
 
-TABLE = "txstore_notifications"
 LISTEN, UNLISTEN, NOTIFY = "LISTEN", "UNLISTEN", "NOTIFY"
 NAME_BYTES, PAYLOAD_BYTES = 63, 7_999  # as in PostgreSQL
-MAX_ACTION_BYTES = 512 << 10  # in one transaction
 MAX_CHANNELS = 1_000
 MAX_QUEUED_BYTES = 16 << 20
 SELF_NOTIFY_WAIT_S = 1.0
-SLOTS = 16_384  # two sessions that share a slot may conflict, but only if they commit at the same moment
-ENTRY_BYTES = 100  # the memory of a notification, besides its texts
 MAX_BACKLOG_BYTES = 64 << 20
 
-_CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (slot INT PRIMARY KEY, sender INT NOT NULL, sent BYTEA NOT NULL)"
-
 log = logging.getLogger("txstore.pgwire")
-
-Notification = tuple[str, str]
-"""Holds a channel and a payload."""
 
 
 class EncodedNotification(NamedTuple):
     """Holds a notification as the protocol sends it."""
 
     commit_ts: int
+    database: str
     channel: str
     data: bytes
 
@@ -76,21 +74,15 @@ class Subscriber(Protocol):
     def end(self, error: FatalError) -> None: ...
 
 
-def notify_statements(sender: int, notifications: list[Notification]) -> list[Statement]:
-    """Returns the statements that send notifications when their transaction commits."""
-    slot, payloads = sender % SLOTS, msgspec.json.encode(notifications)
-    return [
-        Statement(f"DELETE FROM {TABLE} WHERE slot = $1", [slot], is_internal=True),
-        Statement(f"INSERT INTO {TABLE} VALUES ($1, $2, $3)", [slot, sender, payloads], is_internal=True),
-    ]
-
-
 def _batch(page: Changes, channels: set[str]) -> NotificationBatch:
     found = [
-        EncodedNotification(each.commit_ts, channel, messages.notification(each.after["sender"], channel, payload))
+        EncodedNotification(
+            each.commit_ts, database, channel, messages.notification(each.after["sender"], channel, payload)
+        )
         for each in page.changes
         if each.after is not None
-        for channel, payload in msgspec.json.decode(each.after["sent"])
+        for database, sent in [msgspec.json.decode(each.after["sent"])]
+        for channel, payload in sent
         if channel in channels
     ]
     return NotificationBatch(found, {each.channel for each in found}, size_of(found))
@@ -157,7 +149,7 @@ class NotificationHub:
     async def create_table(self) -> None:
         if not self._has_table:
             try:
-                await self._client().submit(Request([Statement(_CREATE, is_internal=True)]))
+                await self._client().submit(Request([Statement(CREATE_TABLE, is_internal=True)]))
             except StoreError as error:  # its outcome is not that of the user's statement
                 raise Unavailable(f"the table of notifications was not created, so nothing happened: {error}") from None
             self._has_table = True
@@ -200,25 +192,6 @@ class NotificationHub:
                 user_subscribers.end(FatalError(f"notifications may be lost, so the connection ends: {error}", "57P01"))
 
 
-class NotifyCall(NamedTuple):
-    """`query` returns the arguments of each call of pg_notify as a JSON array."""
-
-    query: SqlCommand
-    column: Column
-
-
-def parse_call(command: SqlCommand) -> NotifyCall | None:
-    """Recognizes a SELECT whose only column is a call of pg_notify."""
-    if command.kind != UTILITY and command.tokens and "pg_notify" in command.sql.lower():
-        with suppress(BadRequest):
-            function, arguments, tokens = first_call(command, ["pg_notify"])
-            column = Column(tokens.name() if tokens.take("as") else function, "VOID")
-            if tokens.peek() in ("", "from", "where"):
-                rest = tokens.command.sql[tokens.command.tokens[tokens.at - 1].end :]
-                return NotifyCall(split(f"SELECT to_json(ARRAY[{arguments}]::text[]){rest}")[0], column)
-    return None
-
-
 class SessionNotifications:
     """`pid` identifies the session as a sender. The coroutines raise StoreError."""
 
@@ -259,27 +232,12 @@ class SessionNotifications:
         if command != UNLISTEN:
             await self._hub.create_table()
         actions = self._transactions.current_block().notify_actions
-        size = (actions[-1].size if actions else 0) + ENTRY_BYTES + len(channel) + len(msgspec.json.encode(payload))
-        if size > MAX_ACTION_BYTES:
-            message = f"the notifications of a transaction have at most {MAX_ACTION_BYTES >> 10} KiB"
-            raise TooLarge(f"{message}, of which each takes {ENTRY_BYTES} bytes besides its text: use a change feed")
+        size = (actions[-1].size if actions else 0) + bytes_of(channel, payload)
+        check_size(size)
         if command != UNLISTEN:
             self.user.reserve(size - self._action_bytes)
             self._action_bytes = size
         actions.append(NotifyAction(command, channel, payload, size))
-
-    async def run(self, call: NotifyCall, params: Params) -> ResultSet:
-        self._transactions.require_writer()
-        count = 0
-        async for batch in (await self._transactions.run(call.query, params, is_autocommit=False)).batches():
-            for (text,) in batch:
-                arguments = msgspec.json.decode(text or "[]")
-                if len(arguments) != 2 or any(isinstance(each, list) for each in arguments):
-                    raise sql_error("42883", "pg_notify takes a channel and a payload")
-                await self.queue_action(NOTIFY, arguments[0] or "", arguments[1] or "")
-                count += 1
-            await self._channel.yield_control()
-        return ResultSet("SELECT", Result([call.column], [[""] for _ in range(count)]), is_counted=True)
 
     async def commit(self) -> bool:
         """Commits the block together with its queued actions. Returns False if it had failed, and was rolled back
@@ -296,7 +254,8 @@ class SessionNotifications:
             self._listen(before | after)  # it must not miss its own notifications, nor any if the commit fails
             is_large = block.notify_actions[-1].size > MAX_INLINE_BYTES  # it delays the feed, which all users share
             async with self.user.notify_locks[block.txn is not None] if is_large else nullcontext():
-                await transactions.commit(notify_statements(self._pid, payloads) if payloads else [])
+                last = notify_statements(self._pid % SLOTS, self._pid, self._settings.context.database, payloads)
+                await transactions.commit(last if payloads else [])
         except StoreError:
             self._listen(before)
             await transactions.roll_back()
@@ -358,7 +317,8 @@ class SessionNotifications:
 
     def deliver(self, batch: list[EncodedNotification]) -> None:
         since = self._since
-        matching = [each for each in batch if each.commit_ts > since.get(each.channel, each.commit_ts)]
+        local = [each for each in batch if each.database == self._settings.context.database]
+        matching = [each for each in local if each.commit_ts > since.get(each.channel, each.commit_ts)]
         size, self._delivered_ts = size_of(matching), batch[-1].commit_ts
         self._delivered.set()
         self._queue += matching

@@ -126,10 +126,12 @@ class AutoRetry:
 
     async def _try_attempt(self, attempt: Callable[[], Awaitable[None]]) -> bool:
         """Takes back the answers of an attempt that may run again, and raises the error of any other."""
-        txn_count = self._transactions.begun_count
+        txn_count, lock_calls = self._transactions.begun_count, self._transactions.locks.lasting_calls
         try:
             await attempt()
         except StoreError as error:
+            if self._transactions.locks.lasting_calls != lock_calls:
+                raise
             sqlstate = error_fields(error)["C"]
             may_recur = self._transactions.locks.outlast_transaction  # only the client can end a deadlock over those
             is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)

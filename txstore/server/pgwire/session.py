@@ -8,6 +8,7 @@ from functools import partial
 
 from txstore.client.aio import AsyncCluster
 from txstore.errors import NotSupported, StoreError, TooManyRequests
+from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, TRANSACTION_ENDS
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, Result
@@ -18,7 +19,7 @@ from txstore.server.pgwire.errors import FatalError, sql_error
 from txstore.server.pgwire.notifications import NOTIFY, NotificationHub
 from txstore.server.pgwire.portals import Portal, PreparedStatement
 from txstore.server.pgwire.retries import AutoRetry
-from txstore.server.pgwire.session_functions import PG_DUMP_PROBE, FunctionCall
+from txstore.server.pgwire.session_functions import FunctionCall
 from txstore.server.pgwire.settings import SessionSettings, is_on
 from txstore.server.pgwire.store import advisory_locks
 from txstore.server.pgwire.store.result_sets import ResultSet, size_of_columns
@@ -53,8 +54,8 @@ class SqlSession:
         self.user, self.pid, self.channel = user, pid, channel
         channel.time_slicer = user.time_slicer
         self.settings = SessionSettings(user.account.name, pid)
-        locks = advisory_locks.AdvisoryLocks(user, client, self._on_lock_lost)
-        self.transactions = TransactionManager(user, self.settings, client, locks, self._warn)
+        locks = advisory_locks.AdvisoryLocks(user, self.settings, client, self._on_lock_lost)
+        self.transactions = TransactionManager(user, self.settings, client, locks, self._warn, self._apply)
         self.timeouts = SessionTimeouts(self.settings, self.terminate)
         self.retries = AutoRetry(user, channel, self.settings, self.transactions)
         self.notifications = notifications.SessionNotifications(
@@ -91,6 +92,13 @@ class SqlSession:
     def _warn(self, severity: str, sqlstate: str, message: str) -> None:
         if self.settings.wants(severity):
             self.channel.send(messages.notice_response(severity, sqlstate, message))
+
+    async def _apply(self, effect: effects.Effect) -> None:
+        """Carries out a statement's call of pg_notify or set_config."""
+        if effect.kind == effects.NOTIFY:
+            await self.notifications.queue_action(NOTIFY, effect.name, effect.value or "")
+        else:
+            self.set(effect.name, effect.value, effect.kind == effects.SET_LOCAL)
 
     def start_timeouts(self) -> None:
         """Call it when a statement begins."""
@@ -138,10 +146,6 @@ class SqlSession:
         params = portal.params[: command.count]  # a client may declare more parameters than the text has
         if calls := session_functions.parse_calls(command, params, self.pid):
             rows = await _call_functions(self, calls)
-        elif (call := advisory_locks.parse_call(command)) is not None:
-            rows = await self.transactions.run_advisory(call, params)
-        elif (notify := notifications.parse_call(command)) is not None:
-            rows = await self.notifications.run(notify, params)
         else:
             if session_views.is_queried(command):
                 fill = partial(session_views.rewrite, command, params, self.portals, self.statements)
@@ -171,12 +175,6 @@ class SqlSession:
             statement.columns = None
         elif calls := session_functions.parse_calls(command, [""] * command.count, self.pid):
             statement.columns = [each.column for each in calls]
-        elif (call := advisory_locks.parse_call(command)) is not None:
-            statement.columns = [call.column]
-            inferred = types.of_parameters(await self.transactions.describe(call.key))
-        elif (notify := notifications.parse_call(command)) is not None:
-            statement.columns = [notify.column]
-            inferred = types.of_parameters(await self.transactions.describe(notify.query))
         else:
             result = await self.transactions.describe(command)
             statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
@@ -305,8 +303,6 @@ def _oids(columns: list[Column] | None) -> list[int]:
 
 
 async def _call_functions(session: SqlSession, calls: list[FunctionCall]) -> ResultSet:
-    if calls[0].function == PG_DUMP_PROBE:  # a session does not have that setting
-        return ResultSet("SELECT", Result([each.column for each in calls]), is_counted=True)
     if any(each.function == "pg_listening_channels" for each in calls):
         if len(calls) > 1:
             raise NotSupported("pg_listening_channels beside other columns")
@@ -328,9 +324,6 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
         case "txstore.fence", [str(id)]:
             session.transactions.require_writer()
             return (await session.transactions.client().fence(id)).state
-        case "pg_notify", [channel, payload]:
-            await session.notifications.queue_action(NOTIFY, channel or "", payload or "")
-            return ""
         case "pg_cancel_backend" | "pg_terminate_backend", [pid]:
             return _signal_backend(session, pid or "", terminates=function == "pg_terminate_backend")
         case "pg_advisory_unlock_all", []:

@@ -1,4 +1,8 @@
-"""Parses a SELECT that only calls functions about the session. The nodes have no sessions, so session.py runs it."""
+"""Parses a SELECT that only calls functions about the session with constants, which session.py runs without the store.
+
+Like SET and SHOW, such a SELECT may choose the snapshot of its transaction. In other statements, the embedded
+PostgreSQL runs these functions as far as it can (decision 023).
+"""
 
 from contextlib import suppress
 from typing import NamedTuple
@@ -14,10 +18,9 @@ _FUNCTIONS = {
     "current_setting": ((1, 2), "TEXT"), "set_config": ((3,), "TEXT"), "txstore.fate": ((1,), "TEXT"),
     "txstore.fence": ((1,), "TEXT"), "pg_backend_pid": ((0,), "INT"), "pg_advisory_unlock_all": ((0,), "VOID"),
     "current_user": ((0,), "NAME"), "session_user": ((0,), "NAME"), "current_database": ((0,), "NAME"),
-    "pg_notify": ((2,), "VOID"), "pg_listening_channels": ((0,), "TEXT"),
+    "pg_listening_channels": ((0,), "TEXT"),
     "pg_cancel_backend": ((1,), "BOOLEAN"), "pg_terminate_backend": ((1,), "BOOLEAN"),
 }  # fmt: skip
-PG_DUMP_PROBE = "from pg_settings where name = 'restrict_nonsystem_relation_kind'"  # it sets that, if it exists
 
 
 class FunctionCall(NamedTuple):
@@ -37,8 +40,6 @@ def parse_calls(command: SqlCommand, params: Params, pid: int) -> list[FunctionC
             calls = [_parse_call(tokens, pid)]
             while tokens.take(","):
                 calls.append(_parse_call(tokens, pid))
-            if tokens.take(PG_DUMP_PROBE) and calls[0].arguments[:1] == ["name"]:
-                calls[0] = calls[0]._replace(function=PG_DUMP_PROBE)
             tokens.end()
             return calls
     return []
@@ -52,8 +53,8 @@ def _parse_call(tokens: TokenStream, pid: int) -> FunctionCall:
         while not tokens.take(")"):
             if arguments:
                 tokens.expect(",")
-            if name == "pg_notify" and not CONSTANT.match(tokens.peek()):
-                raise tokens.syntax_error()  # notifications.py has the store compute it
+            if not CONSTANT.match(tokens.peek()) and tokens.peek() != "pg_backend_pid":
+                raise tokens.syntax_error()
             arguments.append(str(pid) if tokens.take("pg_backend_pid ( )") else tokens.value())
             tokens.take(":: text", ":: varchar", ":: int")
     counts, type = _FUNCTIONS.get(schema + name, ((), ""))

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
 from txstore.client import arguments
-from txstore.errors import NotSupported
+from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import zones
 from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, StatementContext, TimeSettings
 from txstore.server.pgwire.errors import sql_error
@@ -19,6 +18,7 @@ from txstore.version import VERSION
 MAX_DURATION_MS = 2**31 - 1
 OUTCOME_MARGIN_MS = 2_000  # after its timeout, a statement has at least this long to learn whether it has happened
 MAX_CHARACTERS = 200
+MAX_CUSTOM_CHARACTERS = 32_000  # of the names and values of all settings such as app.tenant
 AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
 LAST_TRANSACTION = "txstore.last_transaction"
 SHARD = "txstore.shard"
@@ -39,8 +39,7 @@ _BOOLEANS = {
     **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
 }
 _TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
-# A view or a default would get the embedded PostgreSQL's values of these. The nodes also recognize pg_dump by its name.
-_ALWAYS_SENT = ("search_path", "timezone", "server_version", "server_version_num", "application_name")
+_CUSTOM = re.compile(r"(?!(txstore|plpgsql|auto_explain)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+")
 _LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
 _DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
@@ -160,8 +159,7 @@ SavedSettings = tuple[dict[str, str], dict[str, str]]
 
 class SessionSettings:
     """Names are in lower case. `server_values` are settings that the client cannot change. The other attributes follow
-    from the settings, and are kept because every statement needs them. So are the `identities`, which are the
-    `Statement.session` of a reader and of a writer.
+    from the settings, and are kept because every statement needs them.
 
     `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
     each of its requests, such as a batch of COPY. The nodes get the longer `timeout_ms`, because they give up early."""
@@ -173,6 +171,7 @@ class SessionSettings:
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
         self._local: dict[str, str] = {}
         self._reported: dict[str, str] = {}
+        self._defaults = _DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
         self._on_change()
 
     def _on_change(self) -> None:
@@ -185,7 +184,8 @@ class SessionSettings:
             checks_bodies=self["check_function_bodies"].lower() not in ("off", "false", "no", "0"),
             search_path=("public",) if "public" in self["search_path"] else (),
         )
-        self.identities = _identities(self["session_authorization"], self._pid, *[self[name] for name in _ALWAYS_SENT])
+        if new := self._values.keys() - self._defaults.keys():
+            self._defaults = self._defaults | dict.fromkeys(new, "")
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         timeout_ms = _milliseconds(self["statement_timeout"])
         is_explicit = "statement_timeout" in self._values
@@ -205,19 +205,25 @@ class SessionSettings:
             self.request_timeout_ms, self.timeout_ms = saved
 
     def __contains__(self, name: str) -> bool:
-        return name in _SETTABLE or name in _FIXED or name in self.server_values
+        return name in self._defaults or name in self.server_values
 
     def __getitem__(self, name: str) -> str:
         if name in self._values:
             return self._values[name]
-        return self.server_values[name] if name in self.server_values else _DEFAULTS[name]
+        return self.server_values[name] if name in self.server_values else self._defaults[name]
 
-    def with_all(self, identity: str, is_read_only: bool, isolation: str) -> str:
-        """Adds all settings to one of the `identities`."""
-        values = {name: self[name] for name in (*_SETTABLE, *_FIXED, *self.server_values)}
-        values[ISOLATION] = isolation
+    def facts(self, is_read_only: bool, isolation: str) -> dict[str, object]:
+        """Returns its part of `Statement.session`."""
+        values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation}
         values["transaction_read_only"] = "on" if is_read_only else "off"
-        return json.dumps(json.loads(identity) | {"settings": values})
+        return {"user": self["session_authorization"], "pid": self._pid, "settings": values, "initial": self._initial}
+
+    def check_room(self, name: str, text: str) -> None:
+        """Raises TooLarge unless a custom setting may get this value."""
+        others = self._defaults.keys() - _DEFAULTS.keys() - {name}
+        sizes = [len(each) + max(len(self[each]), len(self._changed.get(each, ""))) for each in others]
+        if sum(sizes) + len(name) + len(text) > MAX_CUSTOM_CHARACTERS:
+            raise TooLarge(f"the custom settings of a session have at most {MAX_CUSTOM_CHARACTERS} characters together")
 
     def set_initial(self, name: str, text: str) -> None:
         """Sets the value to which RESET returns."""
@@ -229,7 +235,7 @@ class SessionSettings:
     def set(self, name: str, text: str | None, is_local: bool = False) -> None:
         """None resets the value. Raises BadRequest."""
         value = validate(name, self[name] if text is None and name in self else text or "", self)
-        value = self._initial.get(name, _SETTABLE[name][0]) if text is None else value
+        value = self._initial.get(name, _DEFAULTS.get(name, "")) if text is None else value
         others = {each: setting for each, setting in self._local.items() if each != name}
         changed = self._changed | {name: value}
         if text is None:
@@ -261,13 +267,15 @@ class SessionSettings:
         return _LEVELS.index(severity.lower()) >= _LEVELS.index(self["client_min_messages"])
 
 
-@lru_cache(maxsize=4_000)
-def _identities(user: str, pid: int, *values: str) -> list[str]:
-    settings = dict(zip(_ALWAYS_SENT, values, strict=True))
-    return [json.dumps({"user": user, "pid": pid, "role": role, "settings": settings}) for role in ("reader", "writer")]
+def is_custom(name: str) -> bool:
+    """Returns whether a setting is an application's own, such as app.tenant."""
+    return _CUSTOM.fullmatch(name) is not None and name not in _DEFAULTS
 
 
 def validate(name: str, text: str, settings: SessionSettings) -> str:
+    if is_custom(name):
+        settings.check_room(name, text)
+        return text
     if name not in _SETTABLE:
         if name in settings:
             raise sql_error("55P02", f'parameter "{name}" cannot be changed')

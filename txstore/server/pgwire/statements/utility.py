@@ -153,7 +153,7 @@ async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         while not values or tokens.take(","):
             values.append(tokens.value() or "")
     tokens.end()
-    if name not in session.settings and name != "transaction_read_only":
+    if name not in session.settings and name != "transaction_read_only" and not guc.is_custom(name):
         if "." not in name or name.startswith("txstore."):
             await session.show(name)  # raises an error if PostgreSQL does not know it either
         raise NotSupported(f'changing the setting "{name}": docs/how-to/connecting.md lists those that a session has')
@@ -167,7 +167,7 @@ async def _reset(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultS
     session.transactions.current_block()
     if name == "all":
         session.settings.restore(({}, {}))
-    elif name in session.settings or name == "transaction_read_only":
+    elif name in session.settings or name == "transaction_read_only" or guc.is_custom(name):
         session.set(name, None, is_local=False)
     else:
         await session.show(name)  # no session can have changed it, so it only has to exist
@@ -191,6 +191,8 @@ async def _discard(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
         session.portals.clear()
         await session.transactions.locks.release(is_xact=False)
         await session.notifications.queue_action(UNLISTEN, "")
+    if what in ("all", "sequences"):
+        session.transactions.sequences.clear()
     return ResultSet(f"DISCARD {what.upper()}")
 
 
@@ -314,7 +316,9 @@ def _setting_name(tokens: TokenStream) -> str:
     if phrase := tokens.take(*_SETTING_ALIASES):
         return _SETTING_ALIASES[phrase]
     name = tokens.name()
-    return (f"{name}.{tokens.name()}" if tokens.take(".") else name).lower()
+    while tokens.take("."):
+        name += f".{tokens.name()}"
+    return name.lower()
 
 
 def _title(name: str) -> str:

@@ -1,43 +1,35 @@
 """Implements PostgreSQL's advisory locks with the store's named locks (docs/how-to/locks.md).
 
+A statement stops at the first lock that its session does not have. The session *reserves* that lock, and runs the
+statement again. Only the calls of its last run count, and other reserved locks are released (decision 023).
+
 *Invariant*: a write is fenced by the advisory locks that its session held then, unless it is DDL in autocommit.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 from typing import NamedTuple
+from urllib.parse import quote
 
 from txstore.client.aio import AsyncCluster
 from txstore.client.lock_table import claim_of
 from txstore.client.locks import AsyncLock
 from txstore.client.transaction import AsyncTransaction
-from txstore.errors import BadRequest, LockLost, NotSupported, StoreError, TooManyRequests
-from txstore.protocol.classifier import UTILITY
-from txstore.protocol.requests import Column, NamedLockWait
-from txstore.server.pgwire.commands import ADVISORY, SqlCommand, first_call, split
+from txstore.errors import LockLost, NotSupported, StoreError, TooManyRequests
+from txstore.protocol.effects import EXCLUSIVE, SHARED, TRY_LOCK, UNLOCK, XACT_LOCK, Effect
+from txstore.protocol.requests import DEFAULT_DATABASE, NamedLockWait
 from txstore.server.pgwire.errors import DEADLOCK_DETECTED, sql_error
+from txstore.server.pgwire.settings import LOCK_TIMEOUT, SessionSettings
 from txstore.server.pgwire.users import UserState
 
 TTL_S = 10.0
 MAX_LOCKS = 200  # that one user holds or waits for, because each costs a write every few seconds
 REPORT_EVERY_S = 0.25  # a wait is reported to the deadlock detector after this long, and then this often
 REPORT_TIMEOUT_S = 2.0
-
-
-class AdvisoryCall(NamedTuple):
-    """`key` is a SELECT that returns the function's arguments as an array."""
-
-    function: str
-    key: SqlCommand
-    column: Column
-
-    @property
-    def unlocks(self) -> bool:
-        """Such a call cannot be cancelled once it has begun, because nothing could undo it."""
-        return "unlock" in self.function
 
 
 class LockUse(NamedTuple):
@@ -52,25 +44,21 @@ class _HeldLock:
     uses: Counter[LockUse] = field(default_factory=Counter)
 
 
-def parse_call(command: SqlCommand) -> AdvisoryCall | None:
-    """Recognizes a SELECT that has only one call of such a function."""
-    if command.kind != UTILITY and command.tokens:
-        with suppress(BadRequest):
-            function, arguments, tokens = first_call(command, ADVISORY)
-            (key,) = split(f"SELECT ARRAY[{arguments}]::bigint[]")
-            type = "BOOLEAN" if "try" in function or "unlock" in function else "VOID"
-            column = Column(tokens.name() if tokens.take("as") else function, type)
-            tokens.end()
-            return AdvisoryCall(function, key, column)
-    return None
-
-
 class AdvisoryLocks:
     """Holds the advisory locks of one session. As in PostgreSQL, each lock call needs its own unlock."""
 
-    def __init__(self, user: UserState, client: Callable[[], AsyncCluster], on_lost: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        user: UserState,
+        settings: SessionSettings,
+        client: Callable[[], AsyncCluster],
+        on_lost: Callable[[], None],
+    ) -> None:
         self._user, self._client, self._on_lost = user, client, on_lost
-        self._held: dict[str, _HeldLock] = {}
+        self._settings = settings
+        self._held: dict[str, _HeldLock] = {}  # by key; a reserved one has no uses
+        self.busy = Counter[str]()  # how many of the running statement's tries of each lock fail
+        self.lasting_calls = 0  # counts the calls that no rollback undoes
 
     @property
     def fence(self) -> tuple[AsyncLock, ...]:
@@ -84,48 +72,66 @@ class AdvisoryLocks:
     def outlast_transaction(self) -> bool:
         return any(n and not use.is_xact for each in self._held.values() for use, n in each.uses.items())
 
-    async def run(
-        self, call: AdvisoryCall, key: str | None, seconds: float, txn: AsyncTransaction | None
-    ) -> str | None:
-        """Returns the function's result as a text. It waits for at most `seconds`, and raises StoreError. `txn` is the
+    def facts(self) -> dict[str, object]:
+        """Returns its part of `Statement.session` (nodes/postgres/setup/60-session.sql)."""
+        counts = {
+            f"{key} {mode}": held.uses[LockUse(mode == SHARED, is_xact=False)]
+            for key, held in self._held.items()
+            for mode in ([SHARED] if held.is_shared else [SHARED, EXCLUSIVE])
+        }
+        return {"locks": counts, "granted": list(counts), "busy": self.busy}
+
+    async def reserve(self, request: Effect, txn: AsyncTransaction | None) -> None:
+        """Takes the lock at which a statement has stopped, or notes that it is busy. Raises StoreError. `txn` is the
         session's open transaction, which a deadlock aborts."""
-        numbers = (key or "").strip("{}").split(",")
-        if len(numbers) > 2 or not all(each == "NULL" or each.lstrip("-").isdecimal() for each in numbers):
-            raise sql_error("42883", f"{call.function} takes one bigint, or two integers")
-        if "NULL" in numbers:
-            return None
-        name, use = f"advisory:{','.join(numbers)}", LockUse("shared" in call.function, "xact" in call.function)
-        if call.unlocks:
-            return "t" if await self._unlock(name, use) else "f"
-        if "try" in call.function:
-            return "t" if await self._lock(name, use, 0.0, txn) else "f"
-        if not await self._lock(name, use, seconds, txn):
-            raise sql_error("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
-        return ""
+        if request.name in self._held:
+            raise NotSupported("an exclusive advisory lock while the session holds the shared one: release that first")
+        seconds = 0.0 if request.kind == TRY_LOCK else self._settings.timeouts_ms[LOCK_TIMEOUT] / 1000 or inf
+        if not await self._acquire(request.name, request.value == SHARED, seconds, txn):
+            if seconds:
+                raise sql_error("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
+            lock = f"{request.name} {request.value}"
+            self.busy[lock] += self.busy[lock] + 1  # many rows may have this key, but a loop must get it in the end
+
+    def count(self, call: Effect) -> None:
+        """Counts a LOCK, an XACT_LOCK or an UNLOCK. `release_unused` must follow."""
+        self.lasting_calls += call.kind != XACT_LOCK
+        if (held := self._held.get(call.name)) is not None:
+            use = LockUse(call.value == SHARED, call.kind == XACT_LOCK)
+            held.uses[use] = max(0, held.uses[use] + (-1 if call.kind == UNLOCK else 1))
+        elif call.kind == UNLOCK and not call.name:
+            self._end_uses(is_xact=False)
 
     def keep_for_transaction(self) -> None:
         """A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before."""
         for held in self._held.values():
-            held.uses[LockUse(held.is_shared, is_xact=True)] = 1
+            if held.uses.total():
+                held.uses[LockUse(held.is_shared, is_xact=True)] = 1
 
     async def release(self, is_xact: bool) -> None:
-        """Ends all uses by the transaction, or all by the session. If no node answers, the leases just expire."""
-        deadline = asyncio.get_running_loop().time() + TTL_S
-        for name, held in list(self._held.items()):
+        """Ends all uses by the transaction, or all by the session."""
+        self.lasting_calls += not is_xact
+        self._end_uses(is_xact)
+        await self.release_unused()
+
+    def _end_uses(self, is_xact: bool) -> None:
+        for held in self._held.values():
             held.uses = Counter({use: n for use, n in held.uses.items() if use.is_xact != is_xact})
-            with suppress(TimeoutError):
+
+    async def release_unused(self, spared: Container[str] = ()) -> bool:
+        """Returns whether there were such locks. If no node answers, their leases just expire."""
+        unused = [key for key, held in self._held.items() if not held.uses.total() and key not in spared]
+        deadline = asyncio.get_running_loop().time() + TTL_S
+        for key in unused:
+            self._user.advisory_locks -= 1
+            with suppress(TimeoutError, LockLost):
                 async with asyncio.timeout_at(deadline):  # a lock stops its renewal before it waits
-                    await self._release_if_unused(name)
+                    await self._held.pop(key).lock.release()
+        return bool(unused)
 
-    async def _lock(self, name: str, use: LockUse, seconds: float, txn: AsyncTransaction | None) -> bool:
-        if name not in self._held and not await self._acquire(name, use.is_shared, seconds, txn):
-            return False
-        if self._held[name].is_shared and not use.is_shared:
-            raise NotSupported("an exclusive advisory lock while the session holds the shared one: release that first")
-        self._held[name].uses[use] += 1
-        return True
-
-    async def _acquire(self, name: str, is_shared: bool, seconds: float, txn: AsyncTransaction | None) -> bool:
+    async def _acquire(self, key: str, is_shared: bool, seconds: float, txn: AsyncTransaction | None) -> bool:
+        database = self._settings.context.database
+        name = f"advisory:{key}" if database == DEFAULT_DATABASE else f"advisory:{key}@{quote(database)}"
         user = self._user
         if user.advisory_locks >= MAX_LOCKS:
             raise TooManyRequests(f"this user holds or awaits {MAX_LOCKS} advisory locks, which is the limit")
@@ -137,23 +143,10 @@ class AdvisoryLocks:
             else:
                 acquiring = lock.acquire(timeout=seconds)
             if await acquiring:
-                self._held[name] = _HeldLock(lock, is_shared)
+                self._held[key] = _HeldLock(lock, is_shared)
         finally:
-            user.advisory_locks -= name not in self._held
-        return name in self._held
-
-    async def _unlock(self, name: str, use: LockUse) -> bool:
-        if name not in self._held or not self._held[name].uses[use]:
-            return False
-        self._held[name].uses[use] -= 1
-        await self._release_if_unused(name)
-        return True
-
-    async def _release_if_unused(self, name: str) -> None:
-        if not self._held[name].uses.total():
-            self._user.advisory_locks -= 1
-            with suppress(LockLost):
-                await self._held.pop(name).lock.release()
+            user.advisory_locks -= key not in self._held
+        return key in self._held
 
 
 class _ReportedWait:

@@ -20,30 +20,36 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
 from typing import NamedTuple
+
+import msgspec
 
 from txstore.client.aio import AsyncCluster
 from txstore.client.transaction import AsyncTransaction
-from txstore.errors import BadRequest, Forbidden, ResultsLost, StoreError, TooLarge
+from txstore.errors import BadRequest, Forbidden, NotSupported, ResultsLost, StoreError, TooLarge
+from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, READ, WRITE
+from txstore.protocol.effects import Effect
 from txstore.protocol.requests import PageRequest, Reply, Request, Result, Statement
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand, split
 from txstore.server.pgwire.errors import DEADLOCK_DETECTED, sql_error
 from txstore.server.pgwire.settings import SavedSettings, SessionSettings
 from txstore.server.pgwire.store import object_ids, result_sets
-from txstore.server.pgwire.store.advisory_locks import AdvisoryCall, AdvisoryLocks
+from txstore.server.pgwire.store.advisory_locks import AdvisoryLocks
 from txstore.server.pgwire.store.interrupts import Interrupts
 from txstore.server.pgwire.store.result_sets import ResultSet
 from txstore.server.pgwire.users import UserState
 
 MAX_SAVEPOINTS = 1_000
+MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
+MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each time
 # A shard gives up a statement's wait for a lock this long after its client was told of the timeout.
 LOCK_WAIT_GRACE_MS = 200
 ROLLBACK_TIMEOUT_S = 2.0  # after that, the node's idle timeout ends the transaction
 _COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
 (_ANY_READ,) = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")
+_LASTING = (effects.LOCK, effects.UNLOCK, effects.NEXTVAL, effects.SETVAL)  # an error does not undo these
 Params = Sequence[str | None]
 Warn = Callable[[str, str, str], None]
 
@@ -106,8 +112,8 @@ class TransactionBlock:
 
 
 class TransactionManager:
-    """Manages the transactions of one session. `warn` sends a notice with a severity, a sqlstate and a message. The
-    coroutines raise StoreError."""
+    """Manages the transactions of one session. `warn` sends a notice with a severity, a sqlstate and a message. `apply`
+    gets the notifications and settings of statements. The coroutines raise StoreError."""
 
     def __init__(
         self,
@@ -116,6 +122,7 @@ class TransactionManager:
         client: Callable[[], AsyncCluster],
         locks: AdvisoryLocks,
         warn: Warn,
+        apply: Callable[[Effect], Awaitable[None]],
     ) -> None:
         self.block: TransactionBlock | None = None
         self.client, self.locks, self.warn = client, locks, warn
@@ -123,6 +130,8 @@ class TransactionManager:
         self.begun_count = 0  # of interactive transactions
         self.write_count = 0  # of the statements that have written in them
         self._user, self._settings = user, settings
+        self._apply = apply
+        self.sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
         self._priority = ""  # a transaction that has lost a conflict passes its priority on to the next
 
     # -- statements
@@ -160,17 +169,18 @@ class TransactionManager:
             return await self._change_schema(block, command)
         statement = self._statement(command, params)
         is_committed_schema = block is None or not block.has_changed_schema
-        if (
-            command.may_read_catalogs
-            and is_committed_schema
-            and (described := await self.describe(command)).description.reads_catalogs
-        ):
-            return self._rows_of(command, await self._read_catalogs(block, command, statement, described))
+        described = await self.describe(command) if command.may_read_catalogs and is_committed_schema else None
+        if described and described.description.reads_catalogs:
+            read = partial(self._read_catalogs, block, command, described=described)
+            return self._rows_of(command, await self._with_effects(command, read, statement))
+        if described and described.description.only_changes_session:  # that needs no transaction of the store
+            return self._rows_of(command, await self._with_effects(command, partial(self._look_up, command), statement))
         if block is not None and not block.is_read_only:
             self.write_count += command.kind == WRITE
             fetch = partial(self._run_in_transaction, block, command)
         else:
             fetch = partial(self._run_one_shot, self._snapshot_scope(block), command)
+        fetch = partial(self._with_effects, command, fetch)
         if (shard := self._settings[guc.SHARD]) and result_sets.may_read_tables(command):
             return await result_sets.fetch_shard_rows(command, statement, fetch, shard)
         rows = await result_sets.fetch_rows(
@@ -190,20 +200,64 @@ class TransactionManager:
         with self._settings.without_default_timeout():
             return self._rows_of(command, await self._run_in_transaction(block, command, self._statement(command, ())))
 
-    async def run_advisory(self, call: AdvisoryCall, params: Params) -> ResultSet:
+    async def _with_effects(self, command: SqlCommand, fetch: result_sets.Fetch, statement: Statement) -> Result:
+        async def send() -> list[Result]:
+            return [await fetch(statement)]
+
+        return (await self._run_with_effects(command, [statement], send))[0]
+
+    async def _run_with_effects(
+        self, command: SqlCommand, statements: list[Statement], send: Callable[[], Awaitable[list[Result]]]
+    ) -> list[Result]:
+        """Sends the statements until the session has their advisory locks, and applies their effects."""
+        wasted_runs = 0
+        try:
+            while wasted_runs < MAX_WASTED_RUNS:
+                try:
+                    results = await send()
+                except StoreError as error:
+                    done = [Effect(*each) for each in error.info.detail.get(effects.EFFECTS, ())]
+                    if effects.NEEDS_LOCK not in error.info.detail:
+                        await self._apply_effects(command, [each for each in done if each.kind in _LASTING])
+                        raise
+                    wasted_runs += await self.locks.release_unused(spared={each.name for each in done})
+                    await self._reserve(Effect(*error.info.detail[effects.NEEDS_LOCK]))
+                    for at, each in enumerate(statements):
+                        each.session = self._session_facts()
+                        if at == error.info.statement:
+                            each.drawn = error.info.detail.get(effects.DRAWN)
+                else:
+                    await self._apply_effects(command, [each for result in results for each in result.effects])
+                    return results
+            raise NotSupported("an advisory lock whose key differs in each run, as with random(): compute it first")
+        finally:
+            self.locks.busy.clear()
+            await self.locks.release_unused()
+
+    async def _apply_effects(self, command: SqlCommand, found: list[Effect]) -> None:
+        for each in found:
+            if each.kind in (effects.NEXTVAL, effects.SETVAL):
+                effects.record_sequence(self.sequences, each)
+                if len(self.sequences) > MAX_SEQUENCES:
+                    del self.sequences[next(iter(self.sequences))]
+            elif each.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):
+                self.locks.count(each)
+                if command.kind != READ:
+                    self.locks.keep_for_transaction()
+            else:
+                await self._apply(each)
+
+    async def _reserve(self, request: Effect) -> None:
         self.require_writer()
-        key, seconds = await self.evaluate(call.key, params), self._settings.timeouts_ms[guc.LOCK_TIMEOUT] / 1000 or inf
         if (txn := self.block.txn if self.block else None) is not None:
             self._configure(txn)
-        run = partial(self.locks.run, call, key, seconds, txn)
         try:
-            value = await (run() if call.unlocks else self.interrupts.interruptible(run))
+            await self.interrupts.interruptible(partial(self.locks.reserve, request, txn))
         except StoreError as error:
             self._priority = str(error.info.detail.get("age", self._priority))
             if txn is not None and error.info.sqlstate == DEADLOCK_DETECTED:
                 self.current_block().abort_reason = error
             raise
-        return ResultSet("SELECT", Result([call.column], [[value]]), is_counted=True)
 
     def _snapshot_scope(self, block: TransactionBlock | None) -> TransactionBlock:
         """Returns the block that keeps the snapshot of a statement, which may be one just for that statement."""
@@ -271,7 +325,8 @@ class TransactionManager:
         self.check_writable(commands[0])
         with self._settings.without_default_timeout() if commands[0].kind == DDL else nullcontext():
             request = Request([self._statement(each, ()) for each in commands], self._settings.timeout_ms)
-            results = await self._write(request, commands)
+            send = partial(self._write, request, commands)
+            results = await self._run_with_effects(commands[0], request.statements, send)
         return [
             self._rows_of(command, result, is_committed=True) for command, result in zip(commands, results, strict=True)
         ]
@@ -282,14 +337,19 @@ class TransactionManager:
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
         statement.context, statement.may_spool = settings.context, True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
-        statement.session = settings.identities[self._user.account.may_write]
-        if command.reads_settings:
-            is_read_only = block.is_read_only if block and self.has_begun else self._is_read_only()
-            statement.session = settings.with_all(statement.session, is_read_only, self.isolation)
+        statement.session = self._session_facts()
         if block is not None:
             statement.now_us = block.now_us
             statement.statement_us = clock_us() if block.is_explicit else block.now_us
         return statement
+
+    def _session_facts(self) -> str:
+        """Returns `Statement.session`."""
+        is_read_only = self.block.is_read_only if self.block and self.has_begun else self._is_read_only()
+        facts = self._settings.facts(is_read_only, self.isolation) | self.locks.facts()
+        facts["role"] = "writer" if self._user.account.may_write else "reader"
+        facts["sequences"] = self.sequences
+        return msgspec.json.encode(facts).decode()
 
     @property
     def has_begun(self) -> bool:

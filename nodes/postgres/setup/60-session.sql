@@ -1,0 +1,111 @@
+-- Replaces the functions that change a session. The new ones only report their effects (effects.py), and keep
+-- txstore.session up to date for the rest of the statement.
+
+-- No rollback undoes a notice, but it does undo the count. So the numbers show which effects an exception has undone.
+CREATE FUNCTION pg_catalog.txstore_report(kind text, name text, value text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE number int := nullif(txstore_real_current_setting('txstore.effects', true), ''); BEGIN
+    IF number IS NOT NULL THEN
+        PERFORM txstore_real_set_config('txstore.effects', (number + 1)::text, true);
+        RAISE INFO SQLSTATE 'TX001' USING MESSAGE = json_build_array(number, ARRAY[kind, name, value]);
+    ELSIF txstore_session() IS NOT NULL THEN
+        RAISE feature_not_supported USING MESSAGE = 'pg_notify, set_config or an advisory lock within a schema change';
+    END IF;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_remember(path text[], value anyelement) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+    PERFORM txstore_real_set_config('txstore.session', jsonb_set(txstore_session()::jsonb, path, to_jsonb(value))::text, true);
+END $$;
+
+-- The session has the locks in `granted`, and counts its own calls in `locks`. `busy` says how many tries of a lock fail.
+-- Any other lock stops the statement, with an error that WHEN OTHERS does not catch.
+CREATE FUNCTION pg_catalog.txstore_advisory(function text, key text) RETURNS bool LANGUAGE plpgsql AS $$
+DECLARE session json := txstore_session(); mode text := CASE WHEN function ~ 'shared' THEN 'shared' ELSE 'exclusive' END;
+    lock text := key || ' ' || mode; held int := coalesce(session -> 'locks' ->> lock, '0');
+    busy int := session -> 'busy' ->> lock; BEGIN
+    IF txstore_fact('pid', function) IS NULL THEN
+        RETURN NULL;
+    ELSIF function ~ 'unlock' THEN
+        PERFORM txstore_report('unlock', key, mode);
+        IF key = '' THEN PERFORM txstore_remember('{locks}', '{}'::jsonb);
+        ELSIF held > 0 THEN PERFORM txstore_remember(ARRAY['locks', lock], held - 1);
+        ELSE RAISE WARNING 'you don''t own a lock of type %Lock', initcap(rtrim(mode, 'd')); END IF;
+        RETURN held > 0;
+    ELSIF (session -> 'granted')::jsonb ? lock OR txstore_real_current_setting('txstore.dry_run', true) = 'on' THEN
+        PERFORM txstore_report(CASE WHEN function ~ 'xact' THEN 'xact lock' ELSE 'lock' END, key, mode);
+        IF function !~ 'xact' THEN PERFORM txstore_remember(ARRAY['locks', lock], held + 1); END IF;
+        RETURN true;
+    ELSIF function ~ 'try' AND busy > 0 THEN
+        PERFORM txstore_remember(ARRAY['busy', lock], busy - 1);
+        RETURN false;
+    END IF;
+    PERFORM txstore_report(CASE WHEN function ~ 'try' THEN 'try' ELSE 'wait' END, key, mode);
+    RAISE assert_failure;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_notify(channel text, payload text) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+    PERFORM txstore_real_pg_notify(channel, payload);  -- checks them; this transaction never commits
+    PERFORM txstore_report('notify', channel, coalesce(payload, ''));
+END $$;
+
+-- Returns the new value. PostgreSQL checks that of a built-in setting, but keeps its own.
+CREATE FUNCTION pg_catalog.txstore_set(name text, value text, is_local bool) RETURNS text LANGUAGE plpgsql AS $$
+DECLARE shown text := coalesce(value, txstore_session() -> 'initial' ->> name, ''); BEGIN
+    IF name IS NULL THEN
+        RAISE null_value_not_allowed USING MESSAGE = 'SET requires parameter name';
+    ELSIF txstore_is_custom(name) THEN
+        IF txstore_real_current_setting(name, true) <> '' THEN PERFORM txstore_real_set_config(name, shown, true); END IF;
+    ELSIF value IS NOT NULL AND txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND name ~ ('^(timezone'
+        '|(date|interval)style|search_path|application_name|client_min_messages|work_mem|jit|synchronous_commit'
+        '|(statement|lock|idle_session|idle_in_transaction_session)_timeout|default_transaction_.*)$') THEN
+        BEGIN
+            shown := txstore_real_set_config(name, value, true);
+            RAISE no_data_found;
+        EXCEPTION WHEN no_data_found THEN END;
+    ELSE
+        PERFORM txstore_real_current_setting(name, name ~ '\.');
+        RAISE feature_not_supported USING MESSAGE = format('this set_config of %s within a larger statement: use SET', name);
+    END IF;
+    PERFORM txstore_report(CASE WHEN is_local THEN 'set local' ELSE 'set' END, name, CASE WHEN value IS NOT NULL THEN shown END);
+    PERFORM txstore_remember(ARRAY['settings', name], shown);
+    RETURN shown;
+END $$;
+
+DO $$ DECLARE each record; BEGIN
+    FOR each IN SELECT oid, proname, pronargs, proisstrict, prorettype::regtype FROM pg_proc
+        WHERE proname ~ '^(pg_(try_)?advisory_.*|pg_notify|set_config|currval|lastval)$'
+    LOOP
+        EXECUTE format('ALTER FUNCTION %s RENAME TO %I', each.oid::regprocedure, 'txstore_real_' || each.proname);
+        CONTINUE WHEN each.proname !~ '^pg_';
+        EXECUTE format('CREATE FUNCTION pg_catalog.%I(%s) RETURNS %s %s SECURITY DEFINER LANGUAGE plpgsql
+            SET search_path = pg_catalog, pg_temp AS %L', each.proname, pg_get_function_arguments(each.oid), each.prorettype,
+            CASE WHEN each.proisstrict THEN 'STRICT' END,
+            format('BEGIN %s %s; END', CASE each.prorettype WHEN 'void'::regtype THEN 'PERFORM' ELSE 'RETURN' END,
+                CASE each.proname WHEN 'pg_notify' THEN 'txstore_notify($1, $2)' ELSE format(
+                    $f$txstore_advisory(%L, concat_ws(',', %s))$f$, each.proname,
+                    (ARRAY['NULL', '$1', '$1, $2'])[each.pronargs + 1]) END));
+    END LOOP;
+END $$;
+
+-- Its body is bound now. So it needs no search path of its own, which would undo a change of the caller's.
+ALTER FUNCTION txstore_set SET search_path = pg_catalog, pg_temp;
+CREATE FUNCTION pg_catalog.set_config(text, text, bool) RETURNS text SECURITY DEFINER LANGUAGE sql
+    RETURN CASE WHEN lower($1) IN ('timezone', 'datestyle', 'intervalstyle', 'search_path')
+        THEN txstore_real_set_config($1, txstore_set(lower($1), $2, $3), true) ELSE txstore_set(lower($1), $2, $3) END;
+REVOKE EXECUTE ON FUNCTION txstore_report, txstore_remember, txstore_advisory, txstore_notify, txstore_set FROM PUBLIC;
+
+-- The built-in functions check the privileges, and know the values that this statement has taken.
+GRANT EXECUTE ON FUNCTION txstore_real_currval, txstore_real_lastval TO PUBLIC;
+CREATE FUNCTION pg_catalog.currval(regclass) RETURNS int8 STRICT LANGUAGE plpgsql SET search_path = public AS $$
+DECLARE known int8 := txstore_session() -> 'currval' ->> $1::text; BEGIN
+    RETURN txstore_real_currval($1);
+EXCEPTION WHEN object_not_in_prerequisite_state THEN
+    IF known IS NULL AND txstore_session() IS NOT NULL THEN RAISE; END IF;
+    RETURN known;
+END $$;
+CREATE FUNCTION pg_catalog.lastval() RETURNS int8 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE known int8 := txstore_session() ->> 'lastval'; BEGIN
+    RETURN txstore_real_lastval();
+EXCEPTION WHEN object_not_in_prerequisite_state THEN
+    IF known IS NULL AND txstore_session() IS NOT NULL THEN RAISE; END IF;
+    RETURN known;
+END $$;

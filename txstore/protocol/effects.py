@@ -1,0 +1,56 @@
+"""Defines what a statement does to its session, besides its writes (decision 023).
+
+| kind            | name                     | value                          |
+|-----------------|--------------------------|--------------------------------|
+| NOTIFY          | the channel              | the payload                    |
+| SET, SET_LOCAL  | the setting              | its value, or None to reset it |
+| NEXTVAL, SETVAL | the id of the sequence   | what `currval` now returns     |
+| LOCK, XACT_LOCK | the advisory lock's key  | SHARED or EXCLUSIVE            |
+| UNLOCK          | that key, or "" for all  | the same                       |
+
+Some effects outlast a failure, so an error has them in its detail EFFECTS. If it also has NEEDS_LOCK, the statement has
+stopped at an advisory lock, and has done nothing yet. Its session then takes that lock, and sends it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+NOTIFY, SET, SET_LOCAL, NEXTVAL, SETVAL = "notify", "set", "set local", "nextval", "setval"
+LOCK, XACT_LOCK, UNLOCK = "lock", "xact lock", "unlock"
+SHARED, EXCLUSIVE = "shared", "exclusive"
+WAIT_FOR_LOCK, TRY_LOCK = "wait", "try"  # the kinds of the effect in NEEDS_LOCK
+
+EFFECTS, NEEDS_LOCK = "effects", "needs_lock"
+DRAWN = "drawn"  # this detail has the values that such a statement has taken from sequences, for its next run
+LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has the id for `lastval`
+
+
+class Effect(NamedTuple):
+    kind: str
+    name: str
+    value: str | None
+
+
+def compacted(effects: Iterable[Effect]) -> list[Effect]:
+    """Leaves out repeated notifications and locks of the transaction, and values that later ones replace."""
+    found: dict[object, Effect] = {}
+    for at, each in enumerate(effects):
+        if each.kind in (NOTIFY, XACT_LOCK):
+            found[each] = each
+        elif each.kind in (LOCK, UNLOCK):
+            found[at] = each
+        else:
+            found.pop(each[:2], None)
+            found[each[:2]] = each
+    return list(found.values())
+
+
+def record_sequence(values: dict[str, str | None], effect: Effect) -> None:
+    """Applies a NEXTVAL or a SETVAL to a session's values of sequences."""
+    values.pop(effect.name, None)
+    values[effect.name] = effect.value
+    if effect.kind == NEXTVAL:
+        values.pop(LAST_SEQUENCE, None)
+        values[LAST_SEQUENCE] = effect.name
