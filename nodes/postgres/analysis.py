@@ -28,7 +28,10 @@ from nodes.sql.pushdown.expressions import Untranslatable
 from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
 from nodes.sql.schema import (
     CATALOG_TABLE,
+    COLLATION,
     DOMAIN,
+    EXTENSION,
+    SEARCH_CONFIGURATION,
     TABLE,
     TRIGGER,
     TYPE,
@@ -49,6 +52,7 @@ TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and t
 _SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin", "memoize", "incremental_sort")
 _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
+_AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # so begin the types' names
 # Lists the columns of each index, and whether it may refuse a value for another reason than its length.
@@ -91,8 +95,11 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None
+    if auxiliary := _auxiliary_entries(database, query):
+        plan.pushdown = None  # a shard would check only the table
     if plan.pushdown is None or (in_pages and plan.kind == "select") or _may_use_index(database, plan, table, query):
         _plan_gathered(database, plan, stmt.sql, loaded, in_pages)
+        plan.entries += [(each.name, each.id, each.version) for each in auxiliary]
     if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
             raise NotSupported("EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE")
@@ -125,6 +132,14 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
 def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
     ids = [node["rtable"][int(node["resultRelation"]) - 1]["relid"] for node in tree.walk(query) if _is_write(node)]
     return list(filter(None, map(database.entry_of, ids)))
+
+
+def _auxiliary_entries(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
+    """Returns the extensions and collations that the statement itself uses, beside those of its tables."""
+    ids = {node[field] for node in tree.walk(query) for field in _AUXILIARY_FIELDS if field in node}
+    extensions = database.extensions_of(ids).values() if database.entries.implicit else ()
+    found = map(database.entry_of, sorted({*ids, *extensions}))
+    return [each for each in found if each and each.kind in (EXTENSION, COLLATION)]
 
 
 def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
@@ -289,7 +304,11 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
         *(each.table for each in gathered.tables),
         *(each for each, _ in gathered.sequences),
     ]
-    used += [entry for entry in loaded if entry.kind in (TYPE, DOMAIN)] if not planner.reads_catalogs else []
+    used += (
+        [entry for entry in loaded if entry.kind in (TYPE, DOMAIN, SEARCH_CONFIGURATION)]
+        if not planner.reads_catalogs
+        else []
+    )
     used += _row_types(plan, loaded)
     plan.gathered = gathered
     plan.entries = list({each.name: (each.name, each.id, each.version) for each in used}.values())

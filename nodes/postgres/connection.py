@@ -25,6 +25,7 @@ from psycopg.pq import DiagnosticField, ExecStatus
 
 from nodes.core.limits import MAX_BYTES, overflow
 from nodes.postgres import sandbox
+from nodes.postgres.builds import explained
 from nodes.postgres.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, space
 from txstore.errors import (
     BadRequest,
@@ -41,6 +42,7 @@ CHUNK_ROWS = 100
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = sandbox.FIRST_USER_ID
 MAX_BACKEND_BYTES = 200 << 20
+COLLATIONS_DATABASE = "collations"  # see collations.py
 
 Result = pq.abc.PGresult
 CopyData = bytes | Iterator[bytes]
@@ -87,6 +89,7 @@ class PostgresConnection:
         self.is_watched = False
         self._refusal = ""  # of the sandbox
         self.effects: list[bytes] = []  # see effects.py
+        self.missing_extensions: list[str] = []  # see builds.py
         until = time.monotonic() + CONNECT_S
         while True:
             try:
@@ -236,7 +239,7 @@ class PostgresConnection:
         except psycopg.OperationalError as error:
             raise _lost() from error
         if failure is not None:
-            raise _error_of(failure) if self.is_open else _lost()
+            raise explained(_error_of(failure), self.missing_extensions) if self.is_open else _lost()
 
     def _next_result(self) -> Result | None:
         while self._connection.is_busy():
@@ -330,6 +333,8 @@ def _error_of(result: Result) -> StoreError:
 
 def _open(socket_dir: Path, dbname: str) -> tuple[IO[str], pq.abc.PGconn]:
     """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
+    if dbname == COLLATIONS_DATABASE:
+        return io.StringIO(), _open_collations(socket_dir)
     if dbname == CACHE_DATABASE:
         return io.StringIO(), _open_cache(socket_dir)
     for slot, database in [_slot(socket_dir, dbname)] if dbname else _free_slots(socket_dir):
@@ -358,6 +363,15 @@ def _open_cache(socket_dir: Path) -> pq.abc.PGconn:
         connection = _connect(socket_dir, "txstore", CACHE_DATABASE, options)
     if not _is_open(connection):
         raise ConnectionError(connection.error_message.decode(errors="replace"))
+    return connection
+
+
+def _open_collations(socket_dir: Path) -> pq.abc.PGconn:
+    connection = _connect(socket_dir, "txstore", COLLATIONS_DATABASE)
+    if b"does not exist" in connection.error_message:
+        _create(socket_dir, COLLATIONS_DATABASE)
+    if not _is_open(connection):
+        raise ConnectionError(connection.error_message.decode(errors="replace"))  # the caller tries again
     return connection
 
 

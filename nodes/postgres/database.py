@@ -16,9 +16,11 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from typing import NamedTuple
 
+import msgspec
 import xxhash
 
 from nodes.postgres.bodies import adapted_function
+from nodes.postgres.collations import fold
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.postgres.rewriting import script_with_calls, script_with_keywords
 from nodes.postgres.temp_files import CACHE_DATABASE
@@ -26,8 +28,20 @@ from nodes.sql import routines
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl.introspection import name_in_catalog
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import DOMAIN, FOREIGN_KEY, INDEX, ROUTINES, SEQUENCE, TABLE, TRIGGER, TYPE, VIEW, TableDef
-from nodes.sql.values import types
+from nodes.sql.schema import (
+    DOMAIN,
+    EXTENSION,
+    FOREIGN_KEY,
+    INDEX,
+    ROUTINES,
+    SEQUENCE,
+    TABLE,
+    TRIGGER,
+    TYPE,
+    VIEW,
+    TableDef,
+)
+from nodes.sql.values import collations, types
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID
 
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
@@ -35,10 +49,13 @@ MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300
 
 _READS_CATALOGS = re.compile(
-    r"\bpg_(?!sleep|c_utf8|unicode_fast|notify|advisory|try_advisory)\w+"
+    r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|notify|advisory|try_advisory)\w+"
     r"|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
 )
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
+
+_available: set[str] = set()  # the extensions of this node's build
+collations.fold_in_postgres = fold
 
 
 class LoadedEntry(NamedTuple):
@@ -107,6 +124,7 @@ class EmbeddedDatabase:
         self.entries = entries
         if entries.has_code:
             self.connection.watch()
+        self._note_missing_extensions()
         stale = {name for name, loaded in self._loaded.items() if loaded.digest != self._digest(entries.table(name))}
         names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
         drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
@@ -123,7 +141,13 @@ class EmbeddedDatabase:
             self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
         for name in names:
             del self._dead_rows[self._loaded.pop(name).sql_name]
-        return not any(each.kind in self._renumbered for each in drops)
+        return not any(each.kind in (*self._renumbered, EXTENSION) for each in drops)
+
+    def _note_missing_extensions(self) -> None:
+        names = {each.short_name for each in self.entries.implicit.values() if each.kind == EXTENSION}
+        if names and not _available:
+            _available.update([name for (name,) in self.connection.rows("SELECT name FROM pg_available_extensions")])
+        self.connection.missing_extensions = sorted(names - _available)
 
     def _dropped_with(self, stale: set[str]) -> set[str]:
         """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
@@ -144,7 +168,7 @@ class EmbeddedDatabase:
 
     def referenced(self, identifiers: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these identifiers may refer to."""
-        named = self.with_dependencies(self.entries.mentioned(identifiers))
+        named = self.with_dependencies([*self.entries.implicit.values(), *self.entries.mentioned(identifiers)])
         if self.reads_catalogs(identifiers, named):
             found = [entry for entry in self.entries.by_name.values() if not entry.job_id]
             hidden = {
@@ -215,6 +239,8 @@ class EmbeddedDatabase:
         if entry.kind in ROUTINES:
             script = entry.script if self._is_for_tools else adapted_function(entry.script)
             return f"SET LOCAL check_function_bodies = off; {script}"
+        if entry.kind == EXTENSION:
+            return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
         if entry.kind not in self._renumbered:
             return entry.script
         procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
@@ -298,10 +324,10 @@ class EmbeddedDatabase:
         return None if found is None else self.entries.table(found.name)
 
     def operator(self, id: str) -> str:
-        return self._name("SELECT oprname FROM pg_operator WHERE oid = ", id)
+        return self._name("SELECT txstore_qualified(oid, oprname) FROM pg_operator WHERE oid = ", id)
 
     def function(self, id: str) -> str:
-        return self._name("SELECT proname FROM pg_proc WHERE oid = ", id)
+        return self._name("SELECT txstore_qualified(oid, proname) FROM pg_proc WHERE oid = ", id)
 
     def type(self, id: str) -> str:
         """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
@@ -318,6 +344,25 @@ class EmbeddedDatabase:
         else:
             stable_id = type_id(entry) + int(is_array == "t") if (entry := self.entry_of(relation)) else 0
         return f"{name}[]" if is_array == "t" else name, stable_id
+
+    def operand_type(self, operator: str) -> str:
+        return self._name("SELECT oprleft FROM pg_operator WHERE oid = ", operator)
+
+    def extension_type(self, id: str) -> str:
+        """Returns the name of a type without its schema if an extension defines it, or else ""."""
+        query = "SELECT max(typname) FROM pg_type WHERE typtype = 'b' AND typelem = 0 AND oid = "
+        return self._name(query, id) if int(id) >= FIRST_USER_ID else ""
+
+    def extensions_of(self, ids: Iterable[str]) -> dict[str, str]:
+        """Maps those of the ids that belong to an extension to the id of that extension."""
+        own = [id for id in ids if int(id) >= FIRST_USER_ID]
+        query = f"SELECT id, extension FROM txstore_members WHERE id IN ({_list(own)})"
+        return dict(self.connection.rows(query)) if own else {}
+
+    def collation(self, id: str) -> collations.Collation:
+        if id == collations.NONE:
+            return collations.C
+        return _decode_collation(self._name("SELECT txstore_collation(oid) FROM pg_collation WHERE oid = ", id))
 
     def is_enum(self, id: str) -> bool:
         return self._name("SELECT count(*) FROM pg_type WHERE typtype = 'e' AND oid = ", id) == "1"
@@ -336,6 +381,8 @@ class EmbeddedDatabase:
 # The suffix tells overloads apart, and a trigger from a foreign key.
 _OBJECTS = f"""SELECT *, CASE WHEN kind IN {ROUTINES} THEN txstore_arguments(id)
     WHEN kind = 'trigger' THEN ' trigger' END FROM txstore_objects ORDER BY id"""
+_decode_collation = msgspec.json.Decoder(collations.Collation).decode
+
 _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
     format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e

@@ -38,7 +38,9 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.routines import names_in
 from nodes.sql.schema import (
+    COLLATION,
     DOMAIN,
+    EXTENSION,
     FOREIGN_KEY,
     IMMEDIATE,
     INDEX,
@@ -60,6 +62,7 @@ from txstore.protocol.requests import TimeSettings
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
 _DEFINES_CODE = frozenset((*ROUTINES, "routine"))
 _NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
+_MEMBERS = "SELECT string_agg((pg_identify_object(class, id, 0)).identity, ' ') FROM txstore_members"
 _NEW_ROW = re.compile(r'new row for relation (".*") violates check constraint (".*")')
 _NEW_NULL = re.compile(r'null value in (column ".*") violates not-null constraint')
 
@@ -93,6 +96,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
                 others = [each for each in dry_run.after.values() if each.name not in names]
                 taken = {each.short_name for each in others if database.entries.table(each.name)}
+                if any(each.kind == EXTENSION for each in others):
+                    members = text.identifiers_in(database.connection.rows(_MEMBERS)[0][0])
+                    taken |= {each.short_name for each in database.entries.mentioned(members)}
                 if taken <= identifiers:
                     return plan_change(self.request, database.entries, dry_run, database)
             finally:
@@ -166,7 +172,11 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str]) -> list[Tab
     if identifiers & _DEFINES_CODE:
         database.connection.watch()
     neighbours = partial(_affected, database.entries, "truncate" in identifiers)
-    affected = database.with_dependencies(closure(database.entries.mentioned(identifiers), neighbours))
+    named = database.entries.mentioned(identifiers)
+    database.load([*database.entries.implicit.values(), *named])
+    # Many tables may use an extension or a collation, which only DDL that has this keyword can change.
+    named = [each for each in named if each.kind not in (EXTENSION, COLLATION) or each.kind in identifiers]
+    affected = database.with_dependencies(closure(named, neighbours))
     database.load(affected)
     return affected
 
@@ -205,7 +215,9 @@ def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) 
     query = f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v"
     rows = database.connection.rows(query) if ids else []
     found = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
+    extensions = database.extensions_of({str(id) for each in found.values() for id in each.depends_on} - objects.keys())
     for id, each in found.items():
+        each.depends_on = [int(extensions.get(str(other), other)) for other in each.depends_on]
         each.kind, each.name, each.short_name, _ = objects[id]
         if each.kind in ROUTINES and (stored := database.entry_of(id)):
             each.script = restored_function(each.script, stored.script)
@@ -308,7 +320,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         """Only the unique indexes validate these rows."""
         target = self.table_pass.target
         script, data = loader.copy_in(target, rows.unpack(target, self.conflicting_rows))
-        others = f"SELECT unnest({loader.rules_sql([target])}) EXCEPT SELECT indexrelid FROM pg_index WHERE indisunique"
+        unique = "SELECT indexrelid FROM pg_index WHERE indisunique OR indisexclusion"
+        others = f"SELECT unnest({loader.rules_sql([target])}) EXCEPT {unique}"
         ((ids,),) = database.connection.rows(f"SELECT ARRAY({others})")
         prelude = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{ids}'); SET CONSTRAINTS ALL IMMEDIATE"
         database.connection.run(f"{prelude}; {script}", [data])

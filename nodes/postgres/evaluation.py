@@ -228,7 +228,8 @@ class Evaluation:
 
     def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
         context, changed = self._work.context, self._changes(before)
-        found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
+        if not self._work.gathered.is_restore or self._plan.resolves_conflicts:  # a restore suspends the indexes
+            found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
         found.checks = changes.checks(context, self._plan, changed)
         found.steps = encoded_steps(context, list(changed.values()))
 

@@ -118,7 +118,7 @@ def copy_in(
 
 def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
     """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
-    oid_types = ("REGCLASS", "REGTYPE", "REGNAMESPACE")
+    oid_types = ("REGCLASS", "REGTYPE", "REGNAMESPACE", "REGCOLLATION", "REGCONFIG", "REGDICTIONARY")
     positions = [at for at in table.visible if table.columns[at].type.startswith(oid_types)]
     identifiers = {short_name for at in positions for row in rows for short_name in identifiers_in(row[at] or "")}
     for at in [at for at in table.visible if _has_identifier_field(entries, table.columns[at].type)]:
@@ -130,7 +130,7 @@ def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[Tab
 def _has_identifier_field(entries: Catalog, type: str) -> bool:
     """Returns whether a user's type has a REGCLASS or the like at any depth. Then all its fields count as names."""
     parts = [] if types.is_built_in(type) else closure(entries.mentioned(identifiers_in(type)), entries.dependencies)
-    return any(re.search(r" reg(class|type|namespace)\b", each.script) for each in parts)
+    return any(re.search(r" reg(class|type|namespace|collation|config|dictionary)\b", each.script) for each in parts)
 
 
 def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], existing: list[TableDef]) -> None:

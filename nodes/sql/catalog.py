@@ -4,7 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from nodes.sql.schema import FOREIGN_KEY, INDEX, ROUTINES, SEQUENCE, TABLE, TRIGGER, VIEW, ForeignKeyDef, TableDef
+from nodes.sql.schema import (
+    FOREIGN_KEY,
+    IMPLICIT_KINDS,
+    INDEX,
+    ROUTINES,
+    SEQUENCE,
+    TABLE,
+    TRIGGER,
+    VIEW,
+    ForeignKeyDef,
+    TableDef,
+)
 
 
 class Catalog:
@@ -17,6 +28,7 @@ class Catalog:
         self._by_short_name: dict[str, dict[str, None]] = {}
         self._dependents: dict[str, dict[str, None]] = {}
         self._code: set[str] = set()  # the names of routines and triggers
+        self.implicit: dict[str, TableDef] = {}  # the entries of IMPLICIT_KINDS
         for entry in entries:
             self.put(entry)
 
@@ -27,6 +39,8 @@ class Catalog:
         self._by_short_name.setdefault(entry.short_name or entry.name, {})[entry.name] = None
         if entry.kind in (*ROUTINES, TRIGGER):
             self._code.add(entry.name)
+        if entry.kind in IMPLICIT_KINDS:
+            self.implicit[entry.name] = entry
         for dep in entry.depends_on:
             self._dependents.setdefault(dep, {})[entry.name] = None
 
@@ -34,6 +48,7 @@ class Catalog:
         entry = self.by_name.pop(name, None)
         self._code.discard(name)
         if entry is not None:
+            self.implicit.pop(name, None)
             if self.by_id.get(entry.id) is entry:
                 del self.by_id[entry.id]
             dependents = ((self._dependents, each) for each in entry.depends_on)

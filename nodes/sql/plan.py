@@ -99,6 +99,7 @@ class EqualityFilter(msgspec.Struct, array_like=True):
 
     These are the `constants`, the results of `computed`, the elements of the parameter `array`, or the values of the
     column `source[1]` in the rows of the scan `source[0]`. `column` is the position of the compared column, or -1.
+    The values still need the `folding`, if there is one.
     """
 
     compared: str
@@ -108,6 +109,7 @@ class EqualityFilter(msgspec.Struct, array_like=True):
     computed: ShardSql | None = None
     array: int = -1
     source: tuple[int, int] | None = None
+    folding: str = ""
 
 
 class RangeFilter(msgspec.Struct, array_like=True):

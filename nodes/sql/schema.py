@@ -23,6 +23,9 @@ DATE, TIME, TIMESTAMP, TIMESTAMPTZ = "DATE", "TIME", "TIMESTAMP", "TIMESTAMPTZ"
 TABLE, INDEX, SEQUENCE, FOREIGN_KEY = "table", "index", "sequence", "foreign key"
 VIEW, TYPE, DOMAIN, SCHEMA = "view", "type", "domain", "schema"
 ROUTINES, TRIGGER = ("function", "procedure", "aggregate"), "trigger"
+EXTENSION, COLLATION = "extension", "collation"
+SEARCH_CONFIGURATION, SEARCH_DICTIONARY = "text search configuration", "text search dictionary"
+IMPLICIT_KINDS = (EXTENSION, SEARCH_CONFIGURATION, SEARCH_DICTIONARY)  # a statement can use these without their names
 IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
 
 SHARD_SLOTS = 1024
@@ -90,12 +93,14 @@ class CheckDef(msgspec.Struct, array_like=True, frozen=True):
 
 class IndexKey(msgspec.Struct, array_like=True, frozen=True):
     """PostgreSQL computes the key from a row by `expression`, as a value of `type`. `compared` is the engine's SQL by
-    which a search compares it, or "" if searches cannot use it. `column` is its position in the table, or -1."""
+    which a search compares it, or "" if searches cannot use it. `column` is its position in the table, or -1.
+    With a `folding`, the index holds the folded value (values/collations.py)."""
 
     expression: str
     type: str
     compared: str = ""
     column: int = -1
+    folding: str = ""
 
 
 class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
@@ -103,6 +108,7 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
 
     `columns` are the positions of all columns that it depends on. A partial index has PostgreSQL's `condition`, whose
     conjuncts in the engine's dialect are `conjuncts`. Unless it `is_lossless`, different values may have the same key.
+    An exclusion constraint is such a unique index over its equality columns: only rows with the same key can conflict.
     """
 
     keys: tuple[IndexKey, ...] = ()
@@ -114,6 +120,7 @@ class IndexDef(msgspec.Struct, array_like=True, frozen=True, tag="index"):
     condition: str = ""
     conjuncts: tuple[str, ...] = ()
     is_primary: bool = False
+    is_exclusion: bool = False
 
 
 class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign key"):
@@ -125,7 +132,7 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
     is_match_full: bool
     has_action: bool
     timing: int
-    compared_as: tuple[str, ...] = ()  # the parent's types by `references.expand_type`; older entries lack them
+    compared_as: tuple[str, ...] = ()  # foldings, or types by `foreign_keys.expand_type`; older entries lack them
 
 
 class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):

@@ -12,6 +12,7 @@ from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
 from nodes.postgres import ddl, evaluation
+from nodes.postgres.exclusion import CheckExclusion
 from nodes.postgres.spilled import EvaluateSpilled
 from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.postgres.temp_files import DeleteTempFiles, ReadTempFile, WriteTempFile
@@ -85,7 +86,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
         | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
-        | FillCopy | ReadCache | CleanCache | SameRows
+        | FillCopy | ReadCache | CleanCache | SameRows | CheckExclusion
     )  # fmt: skip
 
 

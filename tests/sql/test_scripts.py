@@ -19,6 +19,7 @@ LONG_SCRIPTS = (
     "routine_definitions",
     "inline",
     "names",
+    "extensions",
     "edge_cases",
     "rare_types",
     "embedded_postgres",

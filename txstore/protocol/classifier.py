@@ -43,6 +43,8 @@ _TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|v
 _SUPPORTED_DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
     r"|(create( or replace)?|alter|drop) (function|procedure|routine|aggregate|(constraint )?trigger)"
+    r"|(create|drop) (extension|collation|text search (configuration|dictionary))"
+    r"|alter text search configuration (\S+ \. )?\S+ (add|alter|drop)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
 )
 _MAY_WRITE = re.compile(r"\b(for|nextval|setval|pg_notify)\b", re.I)
@@ -57,6 +59,8 @@ def classify(tokens: list[str]) -> tuple[str, str]:
     if first in _UTILITY:
         return UTILITY, first.upper()
     if first in _DDL:
+        if tokens[1:3] == ["text", "search"]:
+            return DDL, " ".join(tokens[:4])[:40].upper()
         kind = next((each for each in tokens[1:] if each not in _NOT_IN_TAGS), "")
         return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {kind:.20}".upper())
     depth, op, writes = 0, first, first in _WRITES
@@ -79,7 +83,7 @@ def command_name(tokens: list[str]) -> str:
 
 
 def is_supported_ddl(tokens: list[str]) -> bool:
-    return _SUPPORTED_DDL.match(" ".join(tokens[:8])) is not None
+    return _SUPPORTED_DDL.match(" ".join(tokens[:8]) + " ") is not None
 
 
 def locks_rows(tokens: list[str]) -> bool:

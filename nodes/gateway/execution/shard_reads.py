@@ -10,15 +10,17 @@ from typing import Any, NamedTuple
 import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
-from nodes.gateway.execution.access import ShardAccess
+from nodes.gateway.base.errors import table_changed
+from nodes.gateway.execution.access import LockingAccess, ShardAccess
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
+from nodes.postgres.exclusion import CheckExclusion
 from nodes.sql.gather import reads, rows
 from nodes.sql.gather.constraints import NEW_CHILDREN, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import CATALOG_TABLE, Fragment, Lock, ShardRows, TableDef
+from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, ShardRows, TableDef
 from txstore.errors import SnapshotTooOld, TooLarge
 
 CHECKED_BYTES = 32 << 10  # of keys, in one round
@@ -218,6 +220,13 @@ class ShardReads:
                 steps += [step] if (step := await self.compute(pending.pop())) is not None else []
             for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
                 pending.append(msgspec.structs.replace(check, found=fetched.packed))
+                if check.is_exclusion:
+                    await self._check_exclusion(pending.pop())
+
+    async def _check_exclusion(self, check: ConstraintCheck) -> None:
+        catalog = self.access.catalog if isinstance(self.access, LockingAccess) else None
+        if check.found and not await self.compute(CheckExclusion(check, catalog.layer if catalog else NO_LAYER)):
+            raise table_changed()
 
     async def pass_in_one_round(self, checks: Sequence[ConstraintCheck]) -> bool:
         """Returns whether one round has shown that all checks hold. It reads nothing if they are likely to need more.

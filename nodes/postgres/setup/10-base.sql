@@ -344,6 +344,7 @@ DECLARE each pg_index; BEGIN
     FOR each IN SELECT * FROM pg_index WHERE NOT indislive AND indexrelid <> ALL(skipped) LOOP BEGIN
         EXECUTE format('REINDEX INDEX %s', each.indexrelid::regclass);
     EXCEPTION WHEN OTHERS THEN
+        IF each.indrelid = ANY(written) AND each.indisexclusion AND each.indimmediate THEN RAISE; END IF;
         IF each.indrelid = ANY(written) THEN CALL txstore_substitute(each, resolves_conflicts); END IF;
     END; END LOOP;
     CALL txstore_resume_constraints();
@@ -473,11 +474,13 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
         'not_null', attnotnull AND NOT EXISTS (SELECT FROM pg_constraint
             WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum AND NOT convalidated),
         'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
+        'folded_by', (SELECT oid FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic),
         'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,
         'before', array_to_string(attmissingval, ''), 'comment', txstore_comment(
             format('COLUMN %s.%I', attrelid::regclass, attname), col_description(attrelid, attnum)),
         'sql', concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
-            CASE WHEN attcollation NOT IN (0, 100) THEN 'COLLATE ' || attcollation::regcollation END,
+            CASE WHEN attcollation NOT IN (0, 100) OR attcollation <> (SELECT typcollation FROM pg_type WHERE oid = atttypid)
+                THEN 'COLLATE ' || attcollation::regcollation END,
             CASE WHEN attidentity <> '' THEN (
                 SELECT format('GENERATED %s AS IDENTITY (SEQUENCE NAME %s)',
                     CASE attidentity WHEN 'a' THEN 'ALWAYS' ELSE 'BY DEFAULT' END, objid::regclass)
@@ -571,31 +574,33 @@ IF kind = 'table' THEN RETURN (
     FROM pg_class WHERE oid = id);
 ELSIF kind = 'index' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'tables', ARRAY[indrelid::int8], 'needs', txstore_needs(id),
-        'refused', CASE WHEN indisexclusion THEN 'an exclusion constraint'
-            WHEN indisunique AND EXISTS (SELECT FROM pg_attribute JOIN pg_opclass AS o ON o.oid = indclass[attnum - 1]
+        'refused', CASE WHEN (indisunique OR indisexclusion) AND EXISTS (SELECT FROM pg_attribute JOIN pg_opclass AS o ON o.oid = indclass[attnum - 1]
                 WHERE attrelid = id AND opcintype = 'bpchar'::regtype AND pg_basetype(atttypid) <> opcintype)
                 THEN 'a unique index that compares text by an operator class of CHAR: index rtrim(column) instead'
             ELSE '' END,
-        'is_unique', indisunique, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
+        'is_exclusion', indisexclusion,
+        'is_unique', indisunique OR indisexclusion, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,
         'timing', coalesce(condeferrable::int + condeferred::int, 0), 'tree', indexprs, 'condition_tree', indpred,
         'condition', coalesce(pg_get_expr(indpred, indrelid), ''),
         'using', CASE WHEN indisprimary OR txstore_index_validates(pg_index)
             THEN regexp_replace(pg_get_indexdef(id), '^CREATE (UNIQUE )?INDEX (([^ "]|"[^"]*")+ ){3}', '') ELSE '' END,
         'keys', (SELECT coalesce(json_agg(json_build_object('number', indkey[n - 1],
+            'comparison', txstore_comparison(pg_index, n, conexclop),
             'sql', pg_get_indexdef(id, n, false), 'type', pg_basetype(coalesce((SELECT atttypid FROM pg_attribute
                 WHERE attrelid = indrelid AND attnum = indkey[n - 1]),
                 txstore_key_type(id, n)))::oid::int8) ORDER BY n), '[]')
-            FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash')),
+            FROM generate_series(1, indnkeyatts) AS n WHERE amname IN ('btree', 'hash') OR indisexclusion),
         'script', CASE WHEN conname IS NULL THEN pg_get_indexdef(id) ELSE format('ALTER TABLE %s ADD CONSTRAINT %I %s',
             indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END || txstore_statistics(id, kind)
             || CASE WHEN indisclustered THEN format('; ALTER TABLE %s CLUSTER ON %I', indrelid::regclass, relname) ELSE '' END
             || txstore_comment('INDEX ' || name, obj_description(id, 'pg_class')) || txstore_constraint_comment(c))
     FROM pg_index JOIN pg_class ON pg_class.oid = id JOIN pg_am ON pg_am.oid = relam
-        LEFT JOIN pg_constraint AS c ON conrelid = indrelid AND conindid = id AND contype IN ('p', 'u')
+        LEFT JOIN pg_constraint AS c ON conrelid = indrelid AND conindid = id AND contype IN ('p', 'u', 'x')
     WHERE indexrelid = id);
 ELSIF kind = 'foreign key' THEN RETURN (
     SELECT json_build_object('tables', ARRAY[conrelid::int8, confrelid::int8], 'numbers', conkey,
-        'is_validated', convalidated,
+        'is_validated', convalidated, 'comparisons', txstore_comparisons(pg_constraint),
+        'refused', CASE WHEN conperiod THEN 'a foreign key with PERIOD' ELSE '' END,
         'parent_numbers', confkey, 'is_match_full', confmatchtype = 'f', 'sql_name', quote_ident(conname),
         'acts', confupdtype <> 'a' OR confdeltype <> 'a', 'timing', condeferrable::int + condeferred::int,
         'script', format('ALTER TABLE %s ADD CONSTRAINT %I %s', conrelid::regclass, conname,
@@ -603,6 +608,7 @@ ELSIF kind = 'foreign key' THEN RETURN (
     FROM pg_constraint WHERE oid = id);
 ELSIF kind IN ('function', 'procedure', 'aggregate') THEN RETURN txstore_describe_routine(id, kind);
 ELSIF kind = 'trigger' THEN RETURN txstore_describe_trigger(id);
+ELSIF kind ~ '^(extension|collation|text search)' THEN RETURN txstore_describe_auxiliary(id, kind);
 ELSIF kind = 'sequence' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
         'refused', CASE WHEN seqcycle THEN 'CYCLE' ELSE '' END,
@@ -633,7 +639,9 @@ ELSIF kind IN ('type', 'domain') THEN RETURN (
         WHEN 'c' THEN format('CREATE TYPE %s AS (%s)', id::regtype, (
             SELECT string_agg(each ->> 'sql', ', ') FROM json_array_elements(txstore_columns(typrelid)) AS each))
         ELSE concat_ws(' ', 'CREATE DOMAIN', id::regtype, format_type(typbasetype, typtypmod),
-            CASE WHEN typcollation NOT IN (0, 100) THEN 'COLLATE ' || typcollation::regcollation END,
+            CASE WHEN typcollation NOT IN (0, 100)
+                OR typcollation <> (SELECT b.typcollation FROM pg_type AS b WHERE b.oid = pg_type.typbasetype)
+                THEN 'COLLATE ' || typcollation::regcollation END,
             'DEFAULT (' || pg_get_expr(typdefaultbin, 0) || ')', (
             SELECT string_agg(format('CONSTRAINT %I %s', conname, pg_get_constraintdef(oid)), ' ' ORDER BY conname)
             FROM pg_constraint WHERE contypid = id)) END

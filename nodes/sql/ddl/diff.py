@@ -20,7 +20,9 @@ from txstore.protocol.classifier import is_truncate
 
 Objects = dict[str, PgObject]  # by their ids in the embedded database
 
-_NAMES_OBJECTS = re.compile(r"'::reg(class|type|namespace)\[\]")  # PostgreSQL does not record what such a value needs
+_NAMES_OBJECTS = re.compile(
+    r"'::reg(class|type|namespace|collation|config|dictionary)\[\]"
+)  # PostgreSQL does not record what such a value needs
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 
 MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
@@ -56,6 +58,7 @@ class SchemaDiff:
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
+        _refuse_changed_search(self.before, self.after)
         self._mapped = {id: self._table(id) for id in self.of_kind(schema.TABLE)}
         self.new = {id: self._entry(id, each) for id, each in self.after.items()}
 
@@ -146,6 +149,8 @@ class SchemaDiff:
         for number, column in new.items():
             if column.is_generated and (number not in old or old[number].tree != column.tree):
                 return True
+            if number in old and old[number].folded_by != column.folded_by:
+                return True
             if number in old and len({types.family(self.names.type(str(c.type))) for c in (old[number], column)}) > 1:
                 return True
         # Writers could not maintain a new index with columns or types that they do not know yet, or that only
@@ -235,6 +240,16 @@ def _inherited_shard_key(mapped: MappedTable, previous: MappedTable) -> tuple[in
     numbers = {position: number for number, position in previous.positions.items()}
     shard_by = [mapped.positions.get(numbers.get(at, 0), -1) for at in previous.table.shard_by]
     return tuple(shard_by) if set(shard_by) <= set(mapped.table.primary_key) else mapped.table.primary_key[:1]
+
+
+def _refuse_changed_search(before: Objects, after: Objects) -> None:
+    """Generated columns and the keys of indexes are computed again whenever a row is loaded."""
+    for id, old in before.items():
+        if old.kind == schema.SEARCH_CONFIGURATION and id in after:
+            mappings = {each.script.partition("; COMMENT ON")[0] for each in (old, after[id])}
+            for each in [each for at, each in after.items() if at in before and old.name in each.dependency_names]:
+                if len(mappings) > 1 and (each.keys or any(column.is_generated for column in each.columns)):
+                    raise NotSupported(f'changing a {old.kind} that "{each.short_name}" uses: create a new one')
 
 
 def _truncates(statements: Sequence[str]) -> bool:

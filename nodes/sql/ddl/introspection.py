@@ -13,8 +13,16 @@ from msgspec.structs import replace
 
 from nodes.sql import keys, schema, tree
 from nodes.sql.gather import indexes
-from nodes.sql.pushdown.expressions import NOT_CONSTANT, OidResolver, Scope, TypedExpr, Untranslatable, conjuncts
-from nodes.sql.values import foreign_keys, types
+from nodes.sql.pushdown.expressions import (
+    NOT_CONSTANT,
+    OidResolver,
+    Scope,
+    TypedExpr,
+    Untranslatable,
+    conjuncts,
+    folding,
+)
+from nodes.sql.values import collations, foreign_keys, types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import TimeSettings
 
@@ -48,6 +56,7 @@ class PgColumn(msgspec.Struct):
     comment: str
     tree: str | None
     before: str | None
+    folded_by: str | None = None  # the id of its collation, if that is nondeterministic
 
 
 class PgCheck(msgspec.Struct):
@@ -61,12 +70,25 @@ class PgCheck(msgspec.Struct):
     is_validated: bool
 
 
+class PgComparison(msgspec.Struct):
+    """Says as which type and under which collation a key is compared. Both are ids."""
+
+    type: str
+    collation: str
+    is_equality: bool = True  # an exclusion constraint also has other operators
+    has_folded_part: bool = False  # only for foreign keys
+
+    def folding(self, names: OidResolver) -> str:
+        return folding(names, self.type, self.collation)
+
+
 class PgIndexKey(msgspec.Struct):
     """`number` is that of the table's column, or 0 for an expression."""
 
     number: int
     sql: str
     type: int
+    comparison: PgComparison
 
 
 class PgObject(msgspec.Struct):
@@ -94,8 +116,10 @@ class PgObject(msgspec.Struct):
     condition_tree: str | None = None
     is_unique: bool = False
     is_primary: bool = False
+    is_exclusion: bool = False
     nulls_are_equal: bool = False
     # foreign keys
+    comparisons: list[PgComparison] = []
     numbers: list[int] = []
     parent_numbers: list[int] = []
     is_match_full: bool = False
@@ -121,6 +145,8 @@ class MappedTable(msgspec.Struct):
 
 
 def name_in_catalog(kind: str, schema_name: str, short_name: str) -> str:
+    if kind in (*schema.IMPLICIT_KINDS, schema.COLLATION):  # each has a name space of its own
+        return f"{short_name} ({kind})" if kind == schema.EXTENSION else f"{schema_name}.{short_name} ({kind})"
     if kind == schema.SCHEMA:
         return f"{short_name}."
     return short_name if schema_name == "public" else f"{schema_name}.{short_name}"
@@ -138,9 +164,11 @@ def entry(obj: PgObject, detail: Any = None) -> schema.TableDef:
 
 def storable_key(primary: PgObject | None, names: TypeNames) -> list[int]:
     """Returns the numbers of the columns by which the engine keeps the rows, or [] if they need a hidden key."""
-    if primary is None or primary.timing != schema.IMMEDIATE:
+    if primary is None or primary.timing != schema.IMMEDIATE or primary.is_exclusion:
         return []
-    is_storable = all(names.type(str(key.type)) in keys.TYPES for key in primary.keys)
+    is_storable = all(
+        names.type(str(key.type)) in keys.TYPES and not key.comparison.folding(names) for key in primary.keys
+    )
     return [key.number for key in primary.keys] if is_storable else []
 
 
@@ -254,27 +282,38 @@ def index(
         scope.column_at(mapped.positions[key.number]) if key.number else _translated(scope, next(remaining))
         for key in obj.keys
     ]
-    found = [_key(key, item, names) for key, item in zip(obj.keys, items, strict=True)]
-    for at, old in enumerate(indexes.detail_of(existing).keys if existing else ()):
-        found[at] = _compatible_key(obj.keys[at], old, found[at])
-    if is_restore and obj.timing != schema.IMMEDIATE:  # the version that accepted such keys has compared their texts
-        found = [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, found, strict=True)]
-    is_lossless = _are_exact(found)
-    if not is_lossless and obj.timing != schema.IMMEDIATE:
-        raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
+    found = _keys(obj, items, names, existing, is_restore)
+    is_lossless = _are_exact(found) and not obj.is_exclusion
     parts = [_translated(scope, each) for each in conjuncts(condition)]
     detail = schema.IndexDef(
         tuple(found), tuple(columns), obj.is_unique, obj.nulls_are_equal, is_lossless, obj.timing,
         obj.condition, tuple([each.sql for each in parts if each]) if all(parts) else (), obj.is_primary,
+        obj.is_exclusion,
     )  # fmt: skip
     key = tuple(range(len(found) + 1))
     stored = indexes.columns_of(detail, mapped.table)
     return replace(entry(obj, detail), columns=stored, primary_key=key, key_name=obj.short_name)
 
 
+def _keys(
+    obj: PgObject, items: list[TypedExpr | None], names: TypeNames, existing: schema.TableDef | None, is_restore: bool
+) -> list[schema.IndexKey]:
+    """An exclusion constraint without an equality has the same key for all rows."""
+    pairs = [(key, item) for key, item in zip(obj.keys, items, strict=True) if key.comparison.is_equality]
+    found = [_key(key, item, names) for key, item in pairs]
+    for at, old in enumerate(indexes.detail_of(existing).keys if existing and pairs else ()):
+        key, item = pairs[at]
+        found[at] = _folded(key, item, old.folding) if old.folding else _compatible_key(key, old, found[at])
+    if obj.is_exclusion or obj.timing == schema.IMMEDIATE or _are_exact(found):
+        return found or [schema.IndexKey("0", schema.BIGINT)]
+    if is_restore:  # the version that accepted such keys has compared their texts
+        return [new if _are_exact([new]) else _as_text(key) for key, new in zip(obj.keys, found, strict=True)]
+    raise NotSupported("a deferrable constraint over JSONB, INTERVAL, TSQUERY, arrays or composite types")
+
+
 def admits_duplicates(obj: PgObject, names: TypeNames) -> bool:
     """Returns whether an index is unique, but the engine does not refuse a second entry with the same keys."""
-    is_lossless = _are_exact([_key(key, None, names) for key in obj.keys])
+    is_lossless = not obj.is_exclusion and _are_exact([_key(key, None, names) for key in obj.keys])
     return obj.is_unique and (obj.timing != schema.IMMEDIATE or not is_lossless)
 
 
@@ -285,13 +324,18 @@ def _are_exact(found: list[schema.IndexKey]) -> bool:
 def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.IndexKey:
     """Equal values must get equal keys. That is their text if possible, and otherwise PostgreSQL's hash."""
     type = names.type(str(key.type))
+    if folding := key.comparison.folding(names):
+        if type.endswith("[]"):
+            return _constant(key)
+        return _folded(key, None if type == foreign_keys.CHARACTER else item, folding)
     if type in types.NATIVE.values():
-        is_usable = item is not None and not item.may_fail
+        is_usable = item is not None and not item.may_fail and item.collation.is_deterministic
         type = schema.BIGINT if type == schema.INT and not key.number else type  # legacy.py relies on this
         return schema.IndexKey(
             key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1
         )
-    if type == foreign_keys.CHARACTER or names.is_enum(str(key.type)):  # the cast drops the padding
+    if type == foreign_keys.CHARACTER or names.is_enum(str(key.type)) or names.extension_type(str(key.type)):
+        # The cast drops the padding of a CHAR.
         compared = foreign_keys.compared(item.sql, type, type) if item and key.number else ""  # for foreign keys
         return schema.IndexKey(f"({key.sql})::text", schema.TEXT, compared)
     element = type.rstrip("[]")  # an array of a domain over an array has several pairs
@@ -299,9 +343,16 @@ def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.In
         return _hashed(key)
     if element == "TSQUERY":  # it has no hash function, and its equality ignores weights and prefix marks
         return _hashed(replace(key, sql=f"translate(({key.sql})::text, ':*ABCD', '')"))
-    if not types.is_built_in(type):
-        return schema.IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", schema.BIGINT)
-    return _as_text(key)
+    return _as_text(key) if types.is_built_in(type) else _constant(key)
+
+
+def _constant(key: PgIndexKey) -> schema.IndexKey:
+    return schema.IndexKey(f"0 * {_UNLESS_NULL.format(key.sql)}", schema.BIGINT)
+
+
+def _folded(key: PgIndexKey, item: TypedExpr | None, folding: str) -> schema.IndexKey:
+    compared = collations.folded_sql(folding, item.sql) if item and key.number else ""
+    return replace(_as_text(key), compared=compared, folding=folding)
 
 
 def _as_text(key: PgIndexKey) -> schema.IndexKey:
@@ -322,13 +373,20 @@ def _hashed(key: PgIndexKey) -> schema.IndexKey:
 def foreign_key(obj: PgObject, child: MappedTable, parent: MappedTable, names: TypeNames) -> schema.TableDef:
     columns = tuple([child.positions[number] for number in obj.numbers])
     parents = tuple([parent.positions[number] for number in obj.parent_numbers])
-    for one, other in zip(columns, parents, strict=True):
-        source, target = child.table.columns[one].type, parent.table.columns[other].type
-        if not foreign_keys.can_compare(source, target):
-            raise NotSupported(
-                f"a foreign key from {types.display_name(source)} to {types.display_name(target)}:"
-                " give both the same type"
-            )
-    compared_as = tuple([foreign_keys.expand_type(parent.table.columns[at].type, names.field_types) for at in parents])
+    compared_as = tuple(
+        _compared_as(child.table.columns[one].type, parent.table.columns[other].type, comparison, names)
+        for one, other, comparison in zip(columns, parents, obj.comparisons, strict=True)
+    )
     detail = schema.ForeignKeyDef(columns, parents, obj.is_match_full, obj.has_action, obj.timing, compared_as)
     return entry(obj, detail)
+
+
+def _compared_as(child: str, parent: str, comparison: PgComparison, names: TypeNames) -> str:
+    feature = f"a foreign key from {types.display_name(child)} to {types.display_name(parent)}"
+    if not foreign_keys.can_compare(child, parent):
+        raise NotSupported(f"{feature}: give both the same type")
+    if not comparison.has_folded_part:
+        return foreign_keys.expand_type(parent, names.field_types)
+    if not names.extension_type(comparison.type) and not {child, parent} <= set(types.TEXTS):
+        raise NotSupported(f"{feature} with CITEXT or a nondeterministic collation: use a plain TEXT or CITEXT")
+    return comparison.folding(names)

@@ -7,7 +7,7 @@
 | VALIDATE CONSTRAINT of a CHECK or a foreign key | checks the rows | continue, and are checked anyway |
 | a new CHECK, NOT NULL or foreign key, unless it is NOT VALID | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |
-| a new unique index that is deferrable or has hashed keys | also copies the rows, and compares them | wait |
+| a new unique index that is deferrable or has hashed keys, or an EXCLUDE | copies and compares the rows | wait |
 """
 
 from __future__ import annotations
@@ -169,4 +169,5 @@ class PassPlanner:
 
 
 def _is_converted(old: PgColumn, new: PgColumn) -> bool:
-    return old.declared != new.declared or (new.is_generated and old.default_sql != new.default_sql)
+    is_retyped = (old.declared, old.folded_by) != (new.declared, new.folded_by)
+    return is_retyped or (new.is_generated and old.default_sql != new.default_sql)

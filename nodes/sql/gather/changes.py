@@ -111,7 +111,8 @@ def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable,
         yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
     for index in stored.indexes:
         detail = indexes.detail_of(index)
-        if (plan.resolves_conflicts or not detail.is_lossless) and not index.job_id:
+        is_compared = not detail.is_lossless and detail.timing == IMMEDIATE
+        if (plan.resolves_conflicts or is_compared) and not index.job_id:
             yield with_same_keys(context, table, changes[index.id])
 
 
@@ -152,7 +153,8 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
     for stored in (plan.tables[at] for at in plan.written):
         for index in stored.indexes:
             if indexes.detail_of(index).timing != IMMEDIATE and not index.job_id:
-                found += ConstraintCheck(context, index, stored, stored, b"").with_keys(_unique_keys(changes[index.id]))
+                check = ConstraintCheck(context, index, stored, stored, b"", database=plan.context.database)
+                found += check.with_keys(_unique_keys(changes[index.id]))
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         if (children := changes.get(child.table.id)) is not None:

@@ -47,6 +47,12 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     step: int = 0
     found: PackedRows = []
     is_recheck: bool = False
+    database: str = ""
+
+    @property
+    def is_exclusion(self) -> bool:
+        """Only PostgreSQL can compare the rows that such a check has found (nodes/postgres/exclusion.py)."""
+        return isinstance(self.constraint.detail, IndexDef) and self.constraint.detail.is_exclusion
 
     @property
     def size(self) -> int:
@@ -102,6 +108,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
     def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
         index = self.constraint
+        if self.is_exclusion:
+            parts, access_path = reads.by_keys(self.context, index, keys), f"by index {index.name}"
+            return self._next(keys, ReadPlan(self.context, self.child.table, parts, access_path, index))
         if self.step == 0:
             return self._next(keys, ReadPlan(self.context, index, reads.by_keys(self.context, index, keys), "by key"))
         width = len(indexes.detail_of(index).keys)

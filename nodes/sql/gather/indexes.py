@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from nodes.sql import keys
 from nodes.sql.gather.rows import Row
 from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, IndexDef, TableDef
-from nodes.sql.values import types
+from nodes.sql.values import collations, types
 from txstore.protocol.requests import Value
 
 VALUE, NULL = b"\1", b"\2"  # the first byte of a key
@@ -55,7 +55,8 @@ def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) ->
     """Returns the entry for the row with this key, whose index keys have these values."""
     detail = detail_of(index)
     parts = [
-        encode(key.type, types.comparable(key.type, value)) for key, value in zip(detail.keys, values, strict=True)
+        encode(key.type, collations.fold(key.folding, value) if key.folding else types.comparable(key.type, value))
+        for key, value in zip(detail.keys, values, strict=True)
     ]
     is_enforced = is_unique(detail, parts) and detail.is_lossless and detail.timing == IMMEDIATE
     key_suffix = (

@@ -141,7 +141,7 @@ class GatherPlanner:
         """Every page evaluates the inputs of joins and the subqueries again, and they must give the same rows."""
         nodes = list(tree.walk([source["lefttree"], source["righttree"], source.get("subplan"), subplans]))
         names = {self._names.function(node["funcid"]) for node in nodes if node[""] == "FUNCEXPR"}
-        if self.plan.has_effects:
+        if self.plan.has_effects or any(name.startswith(("pgcrypto.", "uuid-ossp.")) for name in names):
             return False
         return names.isdisjoint(_VOLATILE) and all(node[""] != "SAMPLESCAN" for node in nodes)
 
@@ -217,7 +217,7 @@ def sequence_in(node: Node, names: OidResolver) -> str:
 def _unique_keys(stored: IndexedTable) -> list[set[int]]:
     details = [indexes.detail_of(each) for each in stored.indexes if not each.job_id]
     unique = [each for each in details if each.is_unique and not each.condition and each.timing == IMMEDIATE]
-    return [set(stored.table.primary_key), *({key.column for key in each.keys} for each in unique)]
+    return [set(stored.table.primary_key), *({key.column for key in each.keys} for each in unique if each.is_lossless)]
 
 
 def _rounds(plan: GatherPlan, covered: set[int]) -> list[list[int]]:

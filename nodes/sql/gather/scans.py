@@ -21,9 +21,9 @@ from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
 from nodes.sql.pushdown.planner import FOR_NO_KEY_UPDATE, KINDS, WAITS
-from nodes.sql.schema import SKIP_LOCKED, TableDef
+from nodes.sql.schema import SKIP_LOCKED, TEXT, TableDef
 from nodes.sql.tree import Node
-from nodes.sql.values import types
+from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 
 OUTER, INNER = "-2", "-1"  # a plan's variables refer to its two inputs by these numbers
@@ -38,6 +38,7 @@ _PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _EXISTS = "0"
+_TEXT, _TEXT_EQUALS = "25", "98"  # the ids of that type and of its operator
 _VALUE_SUBLINKS = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
 
 
@@ -120,8 +121,12 @@ class ScanCollector:
         if not below or node[""] not in _PASS_THROUGH or node.get("groupingSets"):
             return None
         found = self._origin(below, below["targetlist"][position]["expr"])
-        if found is None or node[""] in (*_ROW_BY_ROW, "AGG", "GROUP"):  # a grouped column takes whole groups with it
+        if found is None or node[""] in _ROW_BY_ROW:
             return found
+        if node[""] in ("AGG", "GROUP") and not any(
+            map(self._folding, node["grpOperators"] or (), node["grpCollations"] or ())
+        ):
+            return found  # a grouped column takes whole groups with it
         return ColumnSource(found.scan, found.column, may_restrict=False)
 
     # -- rules 1 and 3
@@ -151,6 +156,8 @@ class ScanCollector:
                 self._add_parameter(scan, scope, part, params)
             with suppress(expressions.Untranslatable):
                 self._add_filter(scan, scope, part)
+            with suppress(expressions.Untranslatable):
+                self._add_folded(node, scope, part, params)
 
     def _add_parameter(self, scan: Scan, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
         """Handles `x = $1` for a parameter that another scan sets, and `x = ANY($1)` also for one of the client."""
@@ -191,19 +198,26 @@ class ScanCollector:
 
     def _add_join(self, node: Node) -> None:
         clauses = [*(node.get("hashclauses") or ()), *(node.get("mergeclauses") or ()), *(node["joinqual"] or ())]
-        for part in expressions.conjuncts(clauses):
-            for one, other in (
-                (part["args"], part["args"][::-1]) if part[""] == "OPEXPR" and self._is_equality(part) else ()
-            ):
+        for part in [each for each in expressions.conjuncts(clauses) if each[""] == "OPEXPR"]:
+            folding = self._equality_folding(part)
+            for one, other in (part["args"], part["args"][::-1]) if folding or self._is_equality(part) else ():
                 side, target = _strip_relabel(one).get("varno"), self._origin(node, one)
                 is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _strip_relabel(other).get("varno")
-                if is_discarded and target is not None and target.may_restrict:
+                if not is_discarded or target is None or not target.may_restrict:
+                    continue
+                if folding:
+                    self._link_folded(target, folding, self._origin(node, other))
+                else:
                     item = expressions.Scope(self.names, self._tables[target.scan], 0).column_at(target.column)
                     self._link(self.scans[target.scan], item, self._origin(node, other))
 
     def _is_equality(self, part: Node) -> bool:
         is_comparison = part[""] == "OPEXPR" or (part[""] == "SCALARARRAYOPEXPR" and part["useOr"] == "true")
-        return is_comparison and self.names.operator(part["opno"]) == "="
+        return (
+            is_comparison
+            and self.names.operator(part["opno"]) == "="
+            and self.names.collation(part["inputcollid"]).is_deterministic
+        )
 
     def _link(self, scan: Scan, item: expressions.TypedExpr, source: ColumnSource | None) -> None:
         if source is None or not item.uses_row or item.may_fail or item.type not in types.NATIVE.values():
@@ -212,6 +226,51 @@ class ScanCollector:
             scan.equal.append(
                 EqualityFilter(item.compared, item.type, item.column, source=(source.scan, source.column))
             )
+
+    # -- rules 1 to 3 for CITEXT and nondeterministic collations (values/collations.py)
+
+    def _folding(self, operator: str, collation: str) -> str:
+        return expressions.folding(self.names, self.names.operand_type(operator), collation)
+
+    def _equality_folding(self, part: Node) -> str:
+        """Returns "" unless the condition is an equality of such texts."""
+        if part[""] != "OPEXPR" and part.get("useOr") != "true":
+            return ""
+        is_text = part["opno"] == _TEXT_EQUALS or self.names.operator(part["opno"]) == f"{collations.CITEXT}.="
+        return self._folding(part["opno"], part["inputcollid"]) if is_text else ""
+
+    def _add_folded(self, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
+        if not (folding := self._equality_folding(part)):
+            return
+        is_list, (one, other) = part[""] != "OPEXPR", map(_as_text, part["args"])
+        one, other = (one, other) if is_list or one[""] == "VAR" else (other, one)
+        if (target := self._origin(node, one)) is None:
+            return
+        if other.get("paramkind") == "1":
+            self._link_folded(target, folding, params.get(other["paramid"]))
+            return
+        equal = self._folded_filter(target, folding)
+        if is_list and other.get("paramkind") == "0":
+            equal.array = int(other["paramid"]) - 1
+        elif is_list and "datum" in other:
+            equal.constants = tree.elements(TEXT, other["datum"])
+        else:
+            items = [scope.translate(_as_text(each)) for each in (other.get("elements") or () if is_list else [other])]
+            if not items or other.get("multidims") == "true" or any(each.uses_row for each in items):
+                return
+            equal.computed = expressions.shard_sql(", ".join([each.sql for each in items]))
+        self.scans[target.scan].equal.append(equal)
+
+    def _link_folded(self, target: ColumnSource, folding: str, source: ColumnSource | None) -> None:
+        if source is not None:
+            equal = self._folded_filter(target, folding)
+            equal.source = source.scan, source.column
+            if types.family(self._tables[source.scan].columns[source.column].type) == types.family(equal.type):
+                self.scans[target.scan].equal.append(equal)
+
+    def _folded_filter(self, target: ColumnSource, folding: str) -> EqualityFilter:
+        column = self._tables[target.scan].columns[target.column]
+        return EqualityFilter(collations.folded_sql(folding, column.sql), column.type, -1, folding=folding)
 
     # -- rule 4
 
@@ -323,7 +382,7 @@ class ScanCollector:
             origin = self._origin(sort, sort["targetlist"][int(position) - 1]["expr"])
             if origin is not None and scan not in (-1, origin.scan):
                 origin = self._as_column_of(scan, origin)
-            if origin is None or scan not in (-1, origin.scan) or collation not in expressions.BYTEWISE:
+            if origin is None or scan not in (-1, origin.scan) or not self.names.collation(collation).is_bytewise:
                 break
             sign, column = self.names.operator(operator), self._tables[origin.scan].columns[origin.column]
             if sign not in ("<", ">") or column.type not in types.NATIVE.values():
@@ -352,6 +411,13 @@ def _strip_relabel(expression: Node) -> Node:
     while expression[""] == "RELABELTYPE" and int(expression["resulttype"]) in types.NATIVE:
         expression = expression["arg"]
     return expression
+
+
+def _as_text(node: Node) -> Node:
+    """Skips the casts between TEXT, VARCHAR and CITEXT, which all store their values in the same way."""
+    while node[""] == "RELABELTYPE" or (node[""] == "ARRAYCOERCEEXPR" and _is_relabelled(node)):
+        node = node["arg"]
+    return node | {field: _TEXT for field in ("consttype", "paramtype") if field in node}
 
 
 def _has_one_value(equal: EqualityFilter) -> bool:

@@ -17,7 +17,7 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, RowF
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey
 from nodes.sql.schema import TableDef
-from nodes.sql.values import types
+from nodes.sql.values import collations, types
 from nodes.sql.values.functions import evaluate
 from txstore.protocol.requests import Value
 
@@ -55,6 +55,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         scan, equal = self.scan, []
         for each in scan.equal:
             if (values := self._values(each)) is not None:
+                values = [collations.fold(each.folding, value) for value in values] if each.folding else values
                 found = dict.fromkeys(types.comparable(each.type, value) for value in values if value is not None)
                 equal.append(([each.compared], [(value,) for value in found]))
         ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]

@@ -251,7 +251,8 @@ def _from_item(scope: Scope, node: Node, tables: dict[str, str]) -> str:
 def _is_plain(index: TableDef) -> bool:
     """Returns whether every row has an entry that consists of its columns, and that needs no later check."""
     detail = indexes.detail_of(index)
-    return all(key.column >= 0 for key in detail.keys) and not detail.condition and detail.timing == IMMEDIATE
+    has_columns = all(key.column >= 0 for key in detail.keys)
+    return has_columns and detail.is_lossless and not detail.condition and detail.timing == IMMEDIATE
 
 
 def _any_change(table: TableDef, changes: dict[int, TypedExpr], columns: set[int]) -> str:

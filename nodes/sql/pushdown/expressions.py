@@ -17,21 +17,25 @@ from typing import Any, Protocol
 from nodes.sql import tree
 from nodes.sql.plan import ShardSql
 from nodes.sql.pushdown import operators
-from nodes.sql.schema import BOOLEAN, NUMERIC, TIMESTAMPTZ, TableDef, literal
+from nodes.sql.schema import BOOLEAN, NUMERIC, TEXT, TIMESTAMPTZ, TableDef, literal
 from nodes.sql.tree import Node
-from nodes.sql.values import datetimes, numerics, types
+from nodes.sql.values import collations, datetimes, numerics, types
+from nodes.sql.values.collations import Collation
 from nodes.sql.values.functions import evaluate
 from txstore.errors import StoreError
 from txstore.protocol.requests import TimeSettings, Value
 
 MAX_DEPTH, MAX_SQL_LENGTH = 100, 100_000  # the engine limits the depth, and repeated operands could double the text
-BYTEWISE = ("0", "100", "950", "951")  # the ids of the collations that compare as the engine does
 NOT_CONSTANT: Any = object()  # means "not a constant", because None is the constant NULL
 
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
 _NUMBERED = re.compile(r"\?(\d+)")
 _INTERVAL = "1186"
 _FIRST_DERIVED_TYPE = 10_000  # no domain has a lower id
+_RESULT_COLLATIONS = (
+    "varcollid", "constcollid", "paramcollid", "resultcollid", "funccollid", "opcollid", "casecollid",
+    "coalescecollid", "aggcollid", "collOid", "collation",
+)  # fmt: skip
 _BOOLEAN_TESTS = ("IS 1", "IS NOT 1", "IS 0", "IS NOT 0", "IS NULL", "IS NOT NULL")
 
 
@@ -48,6 +52,16 @@ class OidResolver(Protocol):
 
     def operator(self, id: str) -> str: ...
     def function(self, id: str) -> str: ...
+    def collation(self, id: str) -> Collation: ...
+    def operand_type(self, operator: str) -> str: ...
+    def extension_type(self, id: str) -> str: ...
+
+
+def folding(names: OidResolver, type: str, collation: str) -> str:
+    """Returns the folding under which values of the type and the collation with these ids are equal, or ""."""
+    if names.extension_type(type) == collations.CITEXT:
+        return collations.folding_of(names.collation(collations.DEFAULT))
+    return "" if names.collation(collation).is_deterministic else collations.folding_of(names.collation(collation))
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +78,7 @@ class TypedExpr:
     uses_row: bool = False
     may_fail: bool = False
     may_fold: bool = False
+    collation: Collation = collations.C
 
     @property
     def is_source(self) -> bool:
@@ -73,7 +88,7 @@ class TypedExpr:
     @property
     def compared(self) -> str:
         """Returns the SQL by which it is compared, sorted and grouped."""
-        if self.type not in types.NATIVE.values():
+        if self.type not in types.NATIVE.values() or not self.collation.is_deterministic:
             raise Untranslatable
         if self.type != NUMERIC:
             return self.sql
@@ -151,8 +166,11 @@ class Scope:
 
     def translate(self, node: Node) -> TypedExpr:
         rule = _RULES.get(node[""])
-        if self._depth > MAX_DEPTH or node.get("inputcollid", "0") not in BYTEWISE:
+        is_cast = node.get("funcformat", "0") in ("1", "2")
+        if self._depth > MAX_DEPTH or not (is_cast or self.input_collation(node).is_deterministic):
             raise Untranslatable
+        if node.get("inputcollid") == collations.NONE and _has_collation(node["args"]):
+            raise Untranslatable  # PostgreSQL knows whether the conflict of its operands' collations is an error
         self._depth += 1
         try:
             found = self.override(node) or (rule and rule(self, node))
@@ -160,7 +178,15 @@ class Scope:
             self._depth -= 1
         if not found:
             raise Untranslatable
-        return found
+        if found.type not in types.TEXTS:
+            return found
+        id = next((node[field] for field in _RESULT_COLLATIONS if field in node), collations.NONE)
+        if id == collations.NONE and found.uses_row:
+            raise Untranslatable  # its operands have different collations
+        return replace(found, collation=self.names.collation(id))
+
+    def input_collation(self, node: Node) -> Collation:
+        return self.names.collation(node.get("inputcollid", collations.NONE))
 
     def equality(self, node: Node) -> tuple[TypedExpr, list[TypedExpr]] | None:
         """Returns the expression over the row and its possible values, if the condition is `x = a` or `x IN (a, b)`."""
@@ -190,7 +216,7 @@ class Scope:
 
     def _column(self, node: Node) -> TypedExpr | None:
         is_plain = node["varlevelsup"] == node["varreturningtype"] == "0" and int(node["varattno"]) > 0
-        if not is_plain or node["varcollid"] not in BYTEWISE:
+        if not is_plain:
             return None
         at = int(node["varattno"]) - 1
         if node["varno"] in self.joined:
@@ -215,7 +241,7 @@ class Scope:
     def _relabel(self, node: Node) -> TypedExpr | None:
         item = self.translate(node["arg"])
         is_same = types.family(item.type) == types.family(types.NATIVE.get(int(node["resulttype"]), "?"))
-        return item if is_same and node["resultcollid"] in BYTEWISE else None
+        return item if is_same else None
 
     def _to_text(self, node: Node) -> TypedExpr | None:
         is_text = types.NATIVE.get(int(node["resulttype"])) in types.TEXTS
@@ -223,6 +249,9 @@ class Scope:
 
     def _operator(self, node: Node) -> TypedExpr | None:
         name = self.names.operator(node["opno"])
+        if name in ("~~*", "!~~*"):  # ILIKE
+            items = [self._with_case("lower", node, each) for each in node["args"]]
+            return self._apply(name[:-1], node["opresulttype"], items)
         if name not in operators.COMPARISONS:
             *others, last = node["args"]
             is_escaped = (
@@ -230,6 +259,8 @@ class Scope:
             )
             return self._call(name, node["opresulttype"], others + (last["args"] if is_escaped else [last]))
         left, right = map(self.translate, node["args"])
+        if name not in ("=", "<>") and not self.input_collation(node).is_bytewise:
+            return None
         return self._compare(left, "IS NOT" if node[""] == "DISTINCTEXPR" else name, right)
 
     def _compare(self, left: TypedExpr, operator: str, right: TypedExpr) -> TypedExpr:
@@ -242,12 +273,23 @@ class Scope:
         name = self.names.function(node["funcid"])
         if name in ("now", "current_timestamp") and self.parameters >= 0 and not node["args"]:
             return TypedExpr(TIMESTAMPTZ, f"?{self.parameters + 1}", parameter=self.parameters)
+        if name in ("lower", "upper"):
+            return self._with_case(name, node, node["args"][0])
         if name in ("numeric", "varchar") and node["funcformat"] == "0":
             return None  # only a cast certainly passes a valid length
         return self._call(name, node["funcresulttype"], node["args"] or [])
 
+    def _with_case(self, name: str, call: Node, argument: Node) -> TypedExpr:
+        item, template = self.translate(argument), operators.case_template(name, self.input_collation(call).casing)
+        if template is None or item.type not in types.TEXTS:
+            raise Untranslatable
+        return derived(TEXT, template.format(item.sql), item, may_fold=_may_fold([item]))
+
     def _call(self, name: str, result: str, arguments: list[Node]) -> TypedExpr | None:
         items = [_fixed_interval(each) or self._literal_interval(each) or self.translate(each) for each in arguments]
+        return self._apply(name, result, items)
+
+    def _apply(self, name: str, result: str, items: list[TypedExpr]) -> TypedExpr | None:
         type = types.NATIVE.get(int(result), "")
         constants = [item.constant for item in items]
         template = operators.template(name, [item.type for item in items], constants, type, self.times)
@@ -328,10 +370,16 @@ class Scope:
             return derived(type, f"coalesce({', '.join([i.sql for i in items])}, NULL)", *items)
         return None
 
-    def _nullif(self, node: Node) -> TypedExpr:
+    def _nullif(self, node: Node) -> TypedExpr | None:
+        if self.names.operator(node["opno"]) != "=":
+            return None
         left, right = map(self.translate, node["args"])
         sql = f"(CASE WHEN {self._compare(left, '=', right).sql} THEN NULL ELSE {left.sql} END)"
         return derived(left.type, sql, left, right)
+
+
+def _has_collation(nodes: list[Node] | None) -> bool:
+    return any(each.get(field, "0") != "0" for each in nodes or () for field in _RESULT_COLLATIONS)
 
 
 def _fixed_interval(node: Node) -> TypedExpr | None:
@@ -349,6 +397,7 @@ _RULES: dict[str, Callable[[Scope, Node], TypedExpr | None]] = {
     "CONST": Scope._constant,
     "PARAM": Scope._parameter,
     "RELABELTYPE": Scope._relabel,
+    "COLLATEEXPR": lambda scope, node: scope.translate(node["arg"]),
     "COERCEVIAIO": Scope._to_text,
     "OPEXPR": Scope._operator,
     "DISTINCTEXPR": Scope._operator,

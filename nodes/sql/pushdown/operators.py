@@ -24,6 +24,7 @@ from nodes.sql.schema import (
     UUID,
     literal,
 )
+from nodes.sql.values.collations import ASCII, SIMPLE
 from nodes.sql.values.datetimes import DAY, INFINITE
 from nodes.sql.values.types import BITS, DATETIMES, INTEGERS, family
 from txstore.protocol.requests import TimeSettings
@@ -69,8 +70,6 @@ _TEMPLATES: dict[tuple[str, ...], str] = {
     ("~~", TEXT, TEXT, TEXT): "pg_like({0}, {1}, {2})",
     ("!~~", TEXT, TEXT, TEXT): "(NOT pg_like({0}, {1}, {2}))",
     **{(name, type): "length({0})" for name in ("length", "char_length") for type in (TEXT, BYTEA)},
-    ("lower", TEXT): "lower({0})",
-    ("upper", TEXT): "upper({0})",
     **{(name, TEXT, BIGINT): "pg_substring_from({0}, {1})" for name in ("substr", "substring")},
     **{(name, TEXT, BIGINT, BIGINT): "pg_substring({0}, {1}, {2})" for name in ("substr", "substring")},
     **{("+", type, FIXED_INTERVAL): "pg_moment_shifted({0}, {1})" for type in DATETIMES},
@@ -112,6 +111,13 @@ def template(name: str, types: Sequence[str], constants: Sequence[Any], result: 
     if name == "date_trunc" and len(types) == 2 and types[1] in DATETIMES and constants[0] in _UNITS:
         return _floor(_UNITS[constants[0]]).replace("{0}", "{1}")
     return _TEMPLATES.get(key)
+
+
+def case_template(name: str, casing: str) -> str | None:
+    """Returns the SQL of `lower` or `upper`, which cannot fail. The engine's own ones serve the texts in ASCII."""
+    if casing == SIMPLE:
+        return f"(CASE WHEN length({{0}}) < octet_length({{0}}) THEN pg_{name}({{0}}) ELSE {name}({{0}}) END)"
+    return f"{name}({{0}})" if casing == ASCII else None
 
 
 def _in_zone(key: tuple[str, ...], constants: Sequence[Any], zone: str) -> str | None:

@@ -166,9 +166,11 @@ class Select:
         return [item for item in self.outputs if item.sql not in determined]
 
     def _sort(self, clause: Node, node: Node) -> tuple[str, str]:
-        if self.scope.names.operator(clause["sortop"]) not in "<>":
+        if self.scope.names.operator(clause["sortop"]) not in ("<", ">"):
             raise Untranslatable
         item, table = self.scope.translate(node), self.scope.table
+        if not item.collation.is_bytewise:
+            raise Untranslatable
         direction = " DESC" if clause["reverse_sort"] == "true" else ""
         if table is None or item.column < 0 or not table.columns[item.column].not_null:
             direction += " NULLS FIRST" if clause["nulls_first"] == "true" else " NULLS LAST"
@@ -189,6 +191,8 @@ class Select:
         items = [self._rows.translate(each["expr"]) for each in node["args"] or ()] or [TypedExpr("", "*")]
         forms = operators.aggregate(name, items[0].type)
         if forms is None or type is None or node["aggorder"] or node["aggfilter"] or node["agglevelsup"] != "0":
+            raise Untranslatable
+        if name in ("min", "max") and not self.scope.input_collation(node).is_bytewise:
             raise Untranslatable
         self._aggregates += 1
         whole, partials, merged = forms

@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from typing import Any
 
 from nodes.sql.schema import BIGINT, DATE, DOUBLE, NUMERIC, TEXT, TIMESTAMP, literal
-from nodes.sql.values import arrays, datetimes, numerics, types
+from nodes.sql.values import arrays, collations, datetimes, numerics, types
 from txstore.protocol.requests import Value
 
 CHARACTER = "CHARACTER"
@@ -86,6 +86,8 @@ def expand_type(type: str, field_types: Callable[[str], list[str]]) -> str:
 
 @lru_cache(maxsize=1024)
 def _converter(type: str, parent: str) -> Callable[[Any], Value] | None:
+    if collations.is_folding(parent):
+        return partial(collations.fold, parent)
     if parent.startswith(_ARRAYS) or parent.startswith("["):
         return partial(_array, parent[:-2]) if parent.endswith("[]") else partial(_record, json.loads(parent))
     if type in types.INTEGERS and parent in types.FLOATS:
@@ -101,6 +103,8 @@ def key(type: str, parent: str, value: Value) -> Value:
 
 def compared(sql: str, type: str, parent: str) -> str:
     """Returns the engine's SQL for the `key` of a column. An index with the same SQL can serve the search."""
+    if collations.is_folding(parent):
+        return collations.folded_sql(parent, sql)
     if CHARACTER in (type, parent):
         return f"rtrim({sql})"
     if type == NUMERIC:

@@ -13,7 +13,17 @@ from typing import Any
 import apsw
 
 from nodes.sql.time_budget import LOOP_BUDGET, MAX_ARGUMENT_BYTES, TimeBudget
-from nodes.sql.values import binaries, datetimes, doubles, foreign_keys, numerics, patterns, semantics
+from nodes.sql.values import (
+    binaries,
+    cases,
+    collations,
+    datetimes,
+    doubles,
+    foreign_keys,
+    numerics,
+    patterns,
+    semantics,
+)
 
 SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     **semantics.SCALARS,
@@ -23,11 +33,14 @@ SCALARS: dict[str, tuple[int, Callable[..., Any]]] = {
     **binaries.SCALARS,
     **patterns.SCALARS,
     **foreign_keys.SCALARS,
+    **cases.SCALARS,
+    **collations.SCALARS,
 }
 
 # These take the same time for all arguments, and most transfers call them.
 CONSTANT_TIME = frozenset(("pg_int2", "pg_int4", "pg_int8", "pg_divide", "pg_modulo", "pg_absolute"))
 _MAX_BYTES = {"pg_varchar": 64 << 10}  # it only copies its argument, and every write of a VARCHAR(n) calls it
+_MAX_BYTES |= {"pg_fold": -1}  # it may wait for PostgreSQL
 TRUSTED = "pg_trusted()"
 
 _local = threading.local()

@@ -4,7 +4,6 @@
 `SqlError` with PostgreSQL's sqlstate. `doubles`, `numerics`, `datetimes`, `binaries` and `patterns` (LIKE) have more.
 
 *Invariant*: no function returns a value that PostgreSQL would not return.
-*Left out*: locales (text is in the C locale).
 """
 
 from __future__ import annotations

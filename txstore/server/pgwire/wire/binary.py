@@ -43,6 +43,8 @@ _RANGE = re.compile(r"[\[(][^\])]*+.")
 _FIELD = re.compile(r'((?>"[^"]*+")++|[^,)]*+)[,)]')
 _DOUBLED = re.compile(r'(["\\])\1')
 _TEXTS, _JSONB = (18, 19, 25, 114, 142, 1042, 1043, types.VOID), 3802
+_SAME_LAYOUTS = {"citext": types.TEXT, **dict.fromkeys(("ltree", "lquery", "ltxtquery"), _JSONB)}
+_HSTORE_PART = re.compile(r'"((?:[^"\\]|\\.)*+)"|NULL', re.S)
 _MAX_DIMENSIONS, _MAX_ZEROS, _MAX_GROWTH, _MAX_CHARACTERS = 6, 100, 10, MAX_ROW_BYTES
 
 
@@ -324,6 +326,34 @@ def _built_in(oid: int, encoding: Encoding) -> BinaryCodec:
     return _CODECS[oid]
 
 
+def _of_extension(name: str, encoding: Encoding) -> BinaryCodec:
+    if name == "hstore":
+        return BinaryCodec(partial(_pack_hstore, encoding), partial(_unpack_hstore, encoding))
+    if name not in _SAME_LAYOUTS:
+        raise NotSupported(f"the binary format of the type {name}: cast the value to text")
+    return _built_in(_SAME_LAYOUTS[name], encoding)
+
+
+def _pack_hstore(encoding: Encoding, text: str) -> bytes:
+    parts = [each[1] for each in _HSTORE_PART.finditer(text)]
+    values = [None if each is None else encoding.encode(_ESCAPED.sub(r"\1", each)) for each in parts]
+    return (len(values) // 2).to_bytes(4, "big") + messages.cells(values)
+
+
+def _unpack_hstore(encoding: Encoding, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
+
+    def read() -> str:
+        key, value = fields.cell(), fields.cell()
+        if key is None:
+            raise ValueError("a key is NULL")
+        return f"{_quoted(encoding.decode(key))}=>{'NULL' if value is None else _quoted(encoding.decode(value))}"
+
+    text = _join_limited((read() for _ in range(fields.integer())), data)
+    fields.end()
+    return text
+
+
 class BinaryCodecs:
     """Converts the values of one statement, which may have these `user_types`. The methods raise BadRequest."""
 
@@ -362,6 +392,8 @@ class BinaryCodecs:
         parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
         if type.kind == types.COMPOSITE:
             return BinaryCodec(partial(_pack_record, parts), partial(_unpack_record, parts))
+        if type.kind == types.BASE:
+            return _of_extension(type.sql.rpartition(".")[2], self.encoding)
         if type.kind == types.ARRAY:
             return _array(*parts[0])
         return parts[0][1] if type.kind == types.DOMAIN else _built_in(types.TEXT, self.encoding)

@@ -12,7 +12,7 @@ from txstore.protocol.requests import Column, Result
 
 TEXT, TEXTS, VOID = 25, 1009, 2278
 MAX_DEPTH = 8  # of types within types, for the binary format
-ARRAY, COMPOSITE, DOMAIN, ENUM = "acde"
+ARRAY, BASE, COMPOSITE, DOMAIN, ENUM = "abcde"  # only extensions have base types
 SIZES = {
     16: 1, 18: 1, 19: 64, 20: 8, 21: 2, 23: 4, 26: 4, 700: 4, 701: 8, 1082: 4, 1083: 8, 1114: 8, 1184: 8, 1186: 16,
     1266: 12, 2950: 16,

@@ -1,0 +1,31 @@
+"""Explains the errors that come from what a node's build of PostgreSQL lacks, or from a refused extension."""
+
+from __future__ import annotations
+
+import re
+
+from txstore.errors import NotSupported, StoreError
+
+_INSTALL = (
+    "Install a complete build on each node, and restart it: postgresql-18 (Debian) or postgresql=18 (conda-forge). See"
+    " docs/how-to/deploying.md"
+)
+_LACKS = re.compile(r'extension ".*" is not available|ICU is not supported in this build')
+_UNTRUSTED = re.compile(r'permission denied to create extension (".*")')
+_UNDEFINED = ("42883", "42704")  # a function, an operator or a type does not exist
+
+
+def explained(error: StoreError, missing_extensions: list[str]) -> StoreError:
+    """`missing_extensions` are those that the catalog has, and this build does not."""
+    info = error.info
+    if (found := _UNTRUSTED.fullmatch(info.message)) and "superuser" in info.detail.get("hint", ""):
+        return NotSupported(f"the extension {found[1]}: pg_available_extensions lists the supported ones")
+    if _LACKS.fullmatch(info.message):
+        info.message += (
+            f"; nothing happened. If docs/reference/sql.md lists it, this node's PostgreSQL lacks it. {_INSTALL}"
+        )
+    elif missing_extensions and info.sqlstate in _UNDEFINED:
+        info.message += f"; this node's PostgreSQL lacks the extension {' and '.join(missing_extensions)}. {_INSTALL}"
+    else:
+        return error
+    return StoreError.of(info)
