@@ -248,6 +248,12 @@ class Engine(Store, Evaluator, Protocol):
     def table(self, table: int) -> TableDef | None:
         """Returns the table's last applied definition, even if it is not committed yet."""
 
+    def knows_name(self, name: str) -> bool:
+        """Returns False if no version of any entry has that name, not even an uncommitted one."""
+
+    def had_name(self, name: str, ts: int) -> bool:
+        """Returns whether an entry had that name at `ts`."""
+
     def defined_at(self, table: int) -> int:
         """Returns the timestamp of an entry's newest version, or 0 if the entry is unknown."""
 

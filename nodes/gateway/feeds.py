@@ -23,6 +23,7 @@ from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import decoded
 from nodes.sql import feed
+from nodes.sql.databases import require_database
 from nodes.sql.feed import FeedPosition, MergeChanges, ShardChanges
 from nodes.sql.prepare import check_reserved_table
 from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, Fragment, Lock, TableDef
@@ -82,7 +83,7 @@ class FeedServer:
         deadline = deadline_after(host.now, request.timeout_ms)
         waits_until = min(deadline, host.now + request.wait_ms // TICK_MS)
         cursor = feed.read_position(request.after)
-        table = await self._table(request.table, cursor, deadline)
+        table = await self._table(request, cursor, deadline)
         start = AsOf(ts=cursor.ts) if cursor else as_of.parse(request.after) or AsOf()
         after = await self._timestamp(start, deadline)
         position, until = cursor or FeedPosition(after, table.id), None
@@ -91,7 +92,7 @@ class FeedServer:
             if until <= after:
                 return Changes(feed.columns_of(table), [], after, position.text)
         elif waits_until > host.now:
-            table = await self._table(request.table, position, deadline)
+            table = await self._table(request, position, deadline)
             if len(self._catalog.lineage.since(table, position)) == 1:
                 changed: Future[None] = Future()
                 changed.cancellers.append(self._gateway.rpc.watch(table.id, after, waits_until, changed.resolve))
@@ -125,12 +126,13 @@ class FeedServer:
             message = f"n{self._gateway.host.node} has too many open requests for changes"
             raise TooManyRequests(f"{message}; a user may have {MAX_OPEN_PER_USER}. Ask again later")
 
-    async def _table(self, name: str, position: FeedPosition | None, deadline: int) -> TableDef:
+    async def _table(self, request: ChangesRequest, position: FeedPosition | None, deadline: int) -> TableDef:
         """Returns the table from a catalog that is at least as new as the position."""
-        table = self._catalog.table(name)
+        name, table = request.table, self._catalog.table_in(request.database, request.table)
         if table is None or position is None or table.id != position.table:
             await self._gateway.statements.refresh_catalog(deadline)
-            table = self._catalog.table(name)
+            require_database(self._catalog.table, request.database)
+            table = self._catalog.table_in(request.database, name)
         if table is None or table.kind != TABLE or table.job_id or table.id == CATALOG_TABLE:
             raise NotFound(f'table "{name[:200]}" does not exist', sqlstate="42P01")
         return table
@@ -147,7 +149,7 @@ class FeedServer:
         """Reads streams until the page may be full, or the next one has other columns."""
         gateway, shards = self._gateway, self._gateway.host.shards
         ts = until or await self._timestamp(AsOf(), deadline)
-        table = await self._table(request.table, position, deadline)
+        table = await self._table(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)
         merge = MergeChanges(table.id, streams[0].columns if streams else feed.columns_of(table), [], ts, request.limit)
         for count, stream in enumerate(streams):

@@ -309,7 +309,8 @@ class OneShotRequest:
         """Returns whether the plans may rely on names or definitions that did not hold at the snapshot."""
         catalog = self._gateway.catalog
         return catalog.changed_at > ts and any(
-            each.catalog >= 0 or catalog.has_changed(each.entry_ids, ts) for each in self.bounds
+            each.catalog >= 0 or catalog.has_changed(each.entry_ids, ts) or catalog.had_any(each.absent, ts)
+            for each in self.bounds
         )
 
     # -- writing
@@ -384,6 +385,7 @@ class OneShotRequest:
             outcome = await self._attempt({}, partial(changer.run, change))
         if isinstance(outcome, Committed):
             await wait_for_catalog(self._gateway, self._deadline)
+            changer.on_committed(change)
         else:
             changer.clean_up()
         return outcome

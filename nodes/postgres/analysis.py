@@ -17,7 +17,7 @@ from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
 from nodes.sql import routines, text, tree
-from nodes.sql.catalog import closure
+from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, uses_index, without_ddl
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
@@ -108,7 +108,16 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         with suppress(Untranslatable):
             _plan_inline(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
+    _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql))
     return plan
+
+
+def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str]) -> None:
+    plan.absent = entries.absent_names(identifiers)
+    if entries.database.id:
+        plan.database = [(entries.database.name, entries.database.id, entries.database.version)]
+    if identifiers & {"current_schema", "current_schemas"}:
+        plan.catalog = entries.version
 
 
 def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
@@ -356,12 +365,19 @@ def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[
         database.connection.run(stmt.sql)
     finally:
         database.roll_back({})
+    found = [
+        (entries.by_name[each.depends_on[0]], each)
+        for each in entries.mentioned(identifiers)
+        if isinstance(each.detail, IndexDef | ForeignKeyDef)
+    ]
+    by_name: dict[str, list[str]] = {}
+    for table, each in found:
+        schema = table.local_name.removesuffix(table.short_name) or "public."
+        by_name.setdefault(schema + each.short_name, []).append(each.name)
     names = []
-    for entry in entries.mentioned(identifiers):
-        if isinstance(entry.detail, IndexDef | ForeignKeyDef):
-            table = entries.by_name[entry.depends_on[0]]
-            if table.name.removesuffix(table.short_name or table.name) + entry.short_name in (stmt.name_list or ()):
-                names.append(entry.name)
+    for name in stmt.name_list or ():
+        candidates = [name, *[f"{schema}.{name}" for schema in entries.search_path]]
+        names += next((by_name[each] for each in candidates if each in by_name), [])
     return tuple(names), defers
 
 

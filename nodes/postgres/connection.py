@@ -9,11 +9,12 @@ from __future__ import annotations
 import fcntl
 import io
 import itertools
+import os
 import re
 import select
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import IO
@@ -26,7 +27,8 @@ from psycopg.pq import DiagnosticField, ExecStatus
 from nodes.core.limits import MAX_BYTES, overflow
 from nodes.postgres import sandbox
 from nodes.postgres.builds import explained
-from nodes.postgres.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, space
+from nodes.postgres.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, CACHE_DATABASE_IDS, space
+from nodes.sql.schema import Locale, literal
 from txstore.errors import (
     BadRequest,
     ConstraintViolation,
@@ -41,8 +43,11 @@ CONNECT_S, RETRY_S = 60.0, 0.01
 CHUNK_ROWS = 100
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = sandbox.FIRST_USER_ID
+MAX_DATABASES = 48  # beyond this many, unused ones are dropped; an empty one takes 8 MB of disk
 MAX_BACKEND_BYTES = 200 << 20
 COLLATIONS_DATABASE = "collations"  # see collations.py
+
+C_LOCALE = Locale()
 
 Result = pq.abc.PGresult
 CopyData = bytes | Iterator[bytes]
@@ -54,6 +59,7 @@ _CLASSES: dict[str, type[StoreError]] = {
 # setup/ denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
 _DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
+_SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
 _DETAILS = {
     "more": DiagnosticField.MESSAGE_DETAIL,
@@ -81,9 +87,9 @@ class PostgresLost(Unavailable):
 class PostgresConnection:
     """Talks to the server whose socket is in `socket_dir`, and waits for it if it is starting. Raises PostgresLost, as
     all methods do. `trees` has the last tree that PostgreSQL printed. It waits until `database` is free, if that is
-    given."""
+    given. Each database of the store has its own `suffix` for that name, and its `locale`."""
 
-    def __init__(self, socket_dir: Path, database: str = "") -> None:
+    def __init__(self, socket_dir: Path, database: str = "", suffix: str = "", locale: Locale = C_LOCALE) -> None:
         self.trees: list[str] = []
         self.sandbox = sandbox.Sandbox()
         self.is_watched = False
@@ -93,7 +99,7 @@ class PostgresConnection:
         until = time.monotonic() + CONNECT_S
         while True:
             try:
-                self._slot, self._connection = _open(socket_dir, database)
+                self._slot, self._connection = _open(socket_dir, database, suffix, locale)
                 break
             except OSError as error:
                 if time.monotonic() > until:
@@ -331,16 +337,16 @@ def _error_of(result: Result) -> StoreError:
     return _CLASSES.get(sqlstate[:2], BadRequest)(message, sqlstate=sqlstate, detail=detail)
 
 
-def _open(socket_dir: Path, dbname: str) -> tuple[IO[str], pq.abc.PGconn]:
+def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[IO[str], pq.abc.PGconn]:
     """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
     if dbname == COLLATIONS_DATABASE:
         return io.StringIO(), _open_collations(socket_dir)
     if dbname == CACHE_DATABASE:
-        return io.StringIO(), _open_cache(socket_dir)
-    for slot, database in [_slot(socket_dir, dbname)] if dbname else _free_slots(socket_dir):
+        return io.StringIO(), _open_cache(socket_dir, suffix, locale)
+    for slot, database in [_slot(socket_dir, dbname + suffix)] if dbname else _free_slots(socket_dir, suffix):
         connection = _connect(socket_dir, "txstore", database)
         if b"does not exist" in connection.error_message:
-            _create(socket_dir, database)
+            _create(socket_dir, database, locale)
             connection = _connect(socket_dir, "txstore", database)
         claimed = _claim(connection)
         if claimed:
@@ -354,13 +360,14 @@ def _open(socket_dir: Path, dbname: str) -> tuple[IO[str], pq.abc.PGconn]:
     raise ConnectionError(f"an earlier session still uses the database {dbname}")
 
 
-def _open_cache(socket_dir: Path) -> pq.abc.PGconn:
+def _open_cache(socket_dir: Path, suffix: str, locale: Locale) -> pq.abc.PGconn:
     """All workers share this database, so it needs no slot. Dropping a table there must not wait for a long SELECT."""
     options = "options='-c lock_timeout=200 -c default_statistics_target=100 -c random_page_cost=1.5'"
-    connection = _connect(socket_dir, "txstore", CACHE_DATABASE, options)
+    connection = _connect(socket_dir, "txstore", CACHE_DATABASE + suffix, options)
     if b"does not exist" in connection.error_message:
-        _create(socket_dir, f"{CACHE_DATABASE} OWNER txstore OID {CACHE_DATABASE_ID}")
-        connection = _connect(socket_dir, "txstore", CACHE_DATABASE, options)
+        id = CACHE_DATABASE_ID + int(suffix[1:] or "0", 16) % CACHE_DATABASE_IDS
+        _create(socket_dir, CACHE_DATABASE + suffix, locale, f"OWNER txstore OID {id}")
+        connection = _connect(socket_dir, "txstore", CACHE_DATABASE + suffix, options)
     if not _is_open(connection):
         raise ConnectionError(connection.error_message.decode(errors="replace"))
     return connection
@@ -369,7 +376,7 @@ def _open_cache(socket_dir: Path) -> pq.abc.PGconn:
 def _open_collations(socket_dir: Path) -> pq.abc.PGconn:
     connection = _connect(socket_dir, "txstore", COLLATIONS_DATABASE)
     if b"does not exist" in connection.error_message:
-        _create(socket_dir, COLLATIONS_DATABASE)
+        _create(socket_dir, COLLATIONS_DATABASE, C_LOCALE)
     if not _is_open(connection):
         raise ConnectionError(connection.error_message.decode(errors="replace"))  # the caller tries again
     return connection
@@ -413,29 +420,65 @@ def _connect(socket_dir: Path, user: str, database: str, more: str = "") -> pq.a
     return pq.PGconn.connect(f"host='{socket_dir}' user={user} dbname={database} {settings} {more}".encode())
 
 
-def _slot(socket_dir: Path, database: str) -> tuple[IO[str], str]:
-    slot = (socket_dir / database).open("w")
-    fcntl.flock(slot, fcntl.LOCK_EX)
+def _slot(socket_dir: Path, database: str, flags: int = 0) -> tuple[IO[str], str]:
+    """Returns a locked file, and the name of the database that belongs to it."""
+    slot = (socket_dir / database).open("a")
+    try:
+        fcntl.flock(slot, fcntl.LOCK_EX | flags)
+        if not os.fstat(slot.fileno()).st_nlink:
+            raise BlockingIOError(f"the database {database} has just been dropped")
+    except OSError:
+        slot.close()
+        raise
     return slot, database
 
 
-def _free_slots(socket_dir: Path) -> Iterator[tuple[IO[str], str]]:
-    """Yields locked files, each with the name of the database that belongs to it."""
+def _free_slots(socket_dir: Path, suffix: str) -> Iterator[tuple[IO[str], str]]:
     for number in itertools.count():
-        slot = (socket_dir / f"worker{number}").open("a")
-        try:
-            fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            slot.close()
-        else:
-            yield slot, f"worker{number}"
+        with suppress(BlockingIOError):
+            yield _slot(socket_dir, f"worker{number}{suffix}", fcntl.LOCK_NB)
 
 
-def _create(socket_dir: Path, database: str) -> None:
-    """Tries to copy the template. Nobody else may be connected to it meanwhile."""
+def _create(socket_dir: Path, database: str, locale: Locale, options: str = "") -> None:
+    """Tries to copy the template. It gets its name together with its locale, because the worker may be killed."""
+    columns = ", ".join(
+        [f"{name} = {literal(value)}" for name, value in {**locale.columns, "datname": database}.items()]
+    )
+    with _in_template(socket_dir) as connection:
+        _drop_unused(socket_dir, connection)
+        connection.exec_(b"DROP DATABASE IF EXISTS unfinished")
+        connection.exec_(f"CREATE DATABASE unfinished {options} STRATEGY file_copy".encode())
+        connection.exec_(f"UPDATE txstore_real_pg_database SET {columns} WHERE datname = 'unfinished'".encode())
+
+
+def drop_database(socket_dir: Path, database: str) -> None:
+    """Tries to drop a database that has no slot."""
+    with _in_template(socket_dir) as connection:
+        connection.exec_(f"DROP DATABASE IF EXISTS {database} (FORCE)".encode())
+
+
+def _drop_unused(socket_dir: Path, connection: pq.abc.PGconn) -> None:
+    """Drops the free databases that were opened longest ago, down to MAX_DATABASES."""
+    slots = [each for each in socket_dir.iterdir() if _SLOT.fullmatch(each.name)]
+    excess = len(slots) - MAX_DATABASES
+    for path in sorted(slots, key=lambda each: each.stat().st_mtime):
+        if excess <= 0:
+            return
+        with suppress(BlockingIOError), _slot(socket_dir, path.name, fcntl.LOCK_NB)[0]:
+            dropped = connection.exec_(f"DROP DATABASE IF EXISTS {path.name} (FORCE)".encode())
+            if dropped.status == ExecStatus.COMMAND_OK:
+                path.unlink()
+            excess -= 1
+
+
+@contextmanager
+def _in_template(socket_dir: Path) -> Iterator[pq.abc.PGconn]:
+    """Nobody else may be connected to the template while it is copied."""
     with (socket_dir / "template").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         connection = _connect(socket_dir, "postgres", "template1")
-        with suppress(psycopg.OperationalError):
-            connection.exec_(f"CREATE DATABASE {database} STRATEGY file_copy".encode())
-        connection.finish()
+        try:
+            with suppress(psycopg.OperationalError):
+                yield connection
+        finally:
+            connection.finish()

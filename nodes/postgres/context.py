@@ -9,14 +9,20 @@ from __future__ import annotations
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.loader import STORED_TIMES, time_settings_sql
 from nodes.sql.schema import quote
-from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, TimeSettings
+from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
+
+_SYSTEM_SCHEMAS = ("public", "pg_catalog", "information_schema")
 
 
 def _settings(database: EmbeddedDatabase) -> dict[str, str]:
     """Returns the SQL for the values of the settings in which the task's context differs from the defaults."""
-    context, found = database.context, dict[str, str]()
-    if context.search_path != DEFAULT_CONTEXT.search_path:
-        found["search_path"] = ", ".join(map(quote, context.search_path)) or "''"
+    entries, found = database.entries, dict[str, str]()
+    # Leaving out the schemas that do not exist spares most sessions these statements.
+    path = [
+        each for each in entries.search_path if database.is_changing or each in _SYSTEM_SCHEMAS or entries.schema(each)
+    ]
+    if path != ["public"]:
+        found["search_path"] = ", ".join(map(quote, path)) or "''"
     return found
 
 

@@ -22,13 +22,14 @@ import xxhash
 from nodes.postgres.bodies import adapted_function
 from nodes.postgres.collations import fold
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
+from nodes.postgres.databases import listing_sql
 from nodes.postgres.rewriting import script_with_calls, script_with_keywords
 from nodes.postgres.temp_files import CACHE_DATABASE
 from nodes.sql import routines
-from nodes.sql.catalog import Catalog, closure
-from nodes.sql.ddl.introspection import name_in_catalog
+from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import (
+    DATABASE,
     DOMAIN,
     EXTENSION,
     FOREIGN_KEY,
@@ -42,6 +43,8 @@ from nodes.sql.schema import (
     TableDef,
 )
 from nodes.sql.values import collations, types
+from txstore.errors import NotSupported
+from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID
 
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
@@ -100,6 +103,9 @@ class EmbeddedDatabase:
         self._is_vacuuming = False
         self.entries = Catalog()
         self.context = DEFAULT_CONTEXT  # of the task
+        self.is_changing = False  # the task runs DDL, so the catalog may lack some of its schemas
+        self.revision: object = None  # see `DatabaseCatalog`
+        self._listing = ""
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self.literals: list[int] = []  # the same; see `OidResolver`
         self._loaded: dict[str, LoadedEntry] = {}
@@ -122,6 +128,9 @@ class EmbeddedDatabase:
         can go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows
         it."""
         self.entries = entries
+        if (listing := listing_sql(entries)) != self._listing:
+            self.connection.run(listing)
+            self._listing = listing
         if entries.has_code:
             self.connection.watch()
         self._note_missing_extensions()
@@ -168,9 +177,10 @@ class EmbeddedDatabase:
 
     def referenced(self, identifiers: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these identifiers may refer to."""
-        named = self.with_dependencies([*self.entries.implicit.values(), *self.entries.mentioned(identifiers)])
+        implicit = [*self.entries.implicit.values(), *self.entries.path_schemas]
+        named = self.with_dependencies(implicit + self.entries.mentioned(identifiers))
         if self.reads_catalogs(identifiers, named):
-            found = [entry for entry in self.entries.by_name.values() if not entry.job_id]
+            found = [entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind != DATABASE]
             hidden = {
                 each.name for each in found if self._is_for_tools and each.name.startswith(RESERVED_PREFIX)
             } - identifiers
@@ -309,7 +319,7 @@ class EmbeddedDatabase:
         """Lists them in the order of their creation, in which new entries then get their ids."""
         rows = self.connection.rows(_OBJECTS)
         names = {id: name_in_catalog(kind, schema, word + suffix) for id, kind, schema, word, _, suffix in rows}
-        return {
+        found = {
             id: ObjectName(
                 kind,
                 f"{names[owner]}/{short_name}{suffix}" if kind in (FOREIGN_KEY, TRIGGER) else names[id],
@@ -318,6 +328,7 @@ class EmbeddedDatabase:
             )
             for id, kind, _, short_name, owner, suffix in rows
         }
+        return {id: _in_namespace(each, self.entries.namespace) for id, each in found.items()}
 
     def entry_of(self, id: str) -> TableDef | None:
         found = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
@@ -387,6 +398,16 @@ _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WH
     format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
     WHERE given.oid = """
+
+
+def _in_namespace(local: ObjectName, namespace: str) -> ObjectName:
+    if prefix := namespace_of(local.name):
+        raise NotSupported(f'a name with "{prefix}" in front, which stands for a database: choose another one')
+    return (
+        local._replace(name=namespace + local.name, table=local.table and namespace + local.table)
+        if namespace
+        else local
+    )
 
 
 def _reads_catalogs(entry: TableDef) -> bool:

@@ -24,9 +24,10 @@ from nodes.postgres.database import EmbeddedDatabase, ObjectNames
 from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.rewriting import ddl_time_literals, script_with_calls, with_calls
-from nodes.postgres.worker import with_database
+from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.catalog import Catalog, closure
+from nodes.sql.ddl.databases import DatabasePlanner
 from nodes.sql.ddl.diff import DryRun
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.passes import TablePass
@@ -53,9 +54,11 @@ from nodes.sql.schema import (
     IndexDef,
     SequenceState,
     TableDef,
+    quote,
 )
 from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
+from txstore.protocol import database_commands
 from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
@@ -79,10 +82,12 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
 
     def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
         if not self.request.statements:
-            return plan_clean_up(self.request, database.entries)
+            return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
+        if any(map(database_commands.is_database_command, self.request.statements)):
+            return _plan_database(database, self.request)
         identifiers = identifiers_of(self.request)
-        if "txstore_loaded" in identifiers:
-            raise BadRequest("permission denied for table txstore_loaded", sqlstate="42501")
+        for name in identifiers & {"txstore_loaded", "txstore_databases"}:
+            raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
         while True:
             affected = load_affected(database, identifiers)
             unread_sequences = [
@@ -138,6 +143,20 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         return DryRun(self.request.statements, before, after, shard_by, is_restore)
 
 
+def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
+    if len(request.statements) > 1:
+        raise NotSupported("a statement about a database together with others: send it alone", sqlstate="25001")
+    database.connection.describe(request.statements[0])  # this only checks the syntax
+    command = database_commands.parse(request.statements[0])
+    if command.setting and command.value is not None:
+        setting = f"{quote(command.setting)} TO {quote_literal(command.value)}"
+        try:  # PostgreSQL validates the default of a role in the same way
+            database.connection.run("BEGIN" if "." in command.setting else f"BEGIN; ALTER ROLE txstore SET {setting}")
+        finally:
+            database.roll_back({})
+    return DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
+
+
 def _refuse_unreadable(database: EmbeddedDatabase, view: PgObject) -> None:
     """PostgreSQL prints a few views in a form that it does not accept. No embedded database could load or drop such a
     view."""
@@ -171,9 +190,10 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str]) -> list[Tab
     """Loads and returns everything that DDL with these identifiers may change, together with what that needs."""
     if identifiers & _DEFINES_CODE:
         database.connection.watch()
+    database.is_changing = True
     neighbours = partial(_affected, database.entries, "truncate" in identifiers)
     named = database.entries.mentioned(identifiers)
-    database.load([*database.entries.implicit.values(), *named])
+    database.load([*database.entries.implicit.values(), *database.entries.path_schemas, *named])
     # Many tables may use an extension or a collation, which only DDL that has this keyword can change.
     named = [each for each in named if each.kind not in (EXTENSION, COLLATION) or each.kind in identifiers]
     affected = database.with_dependencies(closure(named, neighbours))

@@ -137,6 +137,8 @@ class Evaluation:
         entries = [database.entries.table(name) for name, _, _ in self._work.gathered.entries]
         if [(each.name, each.id, each.version) for each in entries if each] != self._work.gathered.entries:
             return GatherResult(is_stale=True)
+        if any(map(database.entries.table, self._work.gathered.absent)):
+            return GatherResult(is_stale=True)
         keys = [database.entries.by_name[each.key.name] for each in plan.references if each.detail.has_action]
         self._load([*filter(None, entries), *keys, *database.referenced(text.identifiers_in(plan.sql))])
         filled = {

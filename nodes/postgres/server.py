@@ -38,14 +38,14 @@ MAX_MEMORY_BYTES = 1 << 30  # of memory, for each of its processes
 RESTART_DELAY_S = 0.5  # the least time between two starts
 WATCH_S = 1.0  # how often the supervisor looks whether the server's files still exist, and for abandoned databases
 SETTINGS = {
-    "listen_addresses": "", "max_connections": 30, "restart_after_crash": "off", "log_min_messages": "panic",
+    "listen_addresses": "", "max_connections": 240, "restart_after_crash": "off", "log_min_messages": "panic",
     "log_checkpoints": "off", "fsync": "off", "synchronous_commit": "off", "full_page_writes": "off",
     "wal_level": "minimal", "max_wal_senders": 0, "max_wal_size": "32MB", "min_wal_size": "2MB", "wal_buffers": "1MB",
     "wal_writer_delay": "10s", "bgwriter_delay": "10s", "autovacuum": "off", "io_method": "sync", "jit": "off",
     "max_logical_replication_workers": 0, "max_worker_processes": 0, "max_parallel_workers_per_gather": 0,
     "track_activities": "off", "track_counts": "off", "update_process_title": "off", "shared_buffers": "16MB",
     "dynamic_shared_memory_type": "mmap", "work_mem": "32MB",
-    "max_locks_per_transaction": 512, "client_connection_check_interval": "50ms", "default_statistics_target": 10,
+    "max_locks_per_transaction": 64, "client_connection_check_interval": "50ms", "default_statistics_target": 10,
     "TimeZone": "UTC", "DateStyle": "ISO", "search_path": "public", "debug_pretty_print": "off",
 }  # fmt: skip
 _PARENT_DEATH_SIGNAL = 1  # prctl's PR_SET_PDEATHSIG

@@ -19,16 +19,20 @@ import msgspec
 
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
-from nodes.postgres.connection import Result, quote_literal
+from nodes.postgres.connection import Result, drop_database, quote_literal
 from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.databases import suffix_of
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult
-from nodes.postgres.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, space
+from nodes.postgres.temp_files import CACHE_DATABASE, space
 from nodes.postgres.worker import process
+from nodes.sql.databases import database_def
 from nodes.sql.gather import rows
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.schema import FOREIGN_KEY, ColumnDef, ShardRows, TableDef, quote
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, TooLarge, Unavailable
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.requests import StatementContext
 
 _decode_rows = msgspec.msgpack.Decoder(list[ShardRows]).decode
 
@@ -82,10 +86,14 @@ class LockedCache:
 
 
 @contextmanager
-def _locked(evaluator: Evaluator) -> Iterator[LockedCache]:
-    with (space.root / CACHE_DATABASE).open("a") as lock:
+def _locked(evaluator: Evaluator, namespace: str) -> Iterator[LockedCache]:
+    """Raises Unavailable if the database is gone."""
+    databases = process.read_catalogs(evaluator, 0).databases
+    if (entry := next((each for each in databases if database_def(each).namespace == namespace), None)) is None:
+        raise Unavailable("the database was dropped; nothing happened")
+    with (space.root / (CACHE_DATABASE + suffix_of(database_def(entry)))).open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with process.in_cache(evaluator) as database:
+        with process.in_cache(evaluator, StatementContext(database=entry.short_name, namespace=namespace)) as database:
             yield LockedCache(database, lock)
 
 
@@ -117,7 +125,7 @@ def _unnest(column: ColumnDef, values: list[Any]) -> str:
 
 
 def _is_full() -> bool:
-    return space.database_bytes(CACHE_DATABASE_ID) > space.constants.table_cache_bytes or space.is_disk_low()
+    return space.cache_bytes() > space.constants.table_cache_bytes or space.is_disk_low()
 
 
 class FillCopy(msgspec.Struct, array_like=True, tag="fill copy"):
@@ -134,7 +142,7 @@ class FillCopy(msgspec.Struct, array_like=True, tag="fill copy"):
         table, added = self.table, rows.unpack(self.table, self.packed)
         before = CopyState(table.id, table.version, self.ts, 0, self.number)
         after = before._replace(ts=self.ts if self.is_last else 0, pages=self.number + 1)
-        with _locked(evaluator) as cache:
+        with _locked(evaluator, namespace_of(table.name)) as cache:
             state = cache.state(table)
             if not cache.is_current(table.id, table.version) or (self.number and state not in (before, after)):
                 raise Unavailable("the table has changed, or PostgreSQL was restarted")
@@ -157,7 +165,17 @@ class CleanCache(msgspec.Struct, array_like=True, tag="clean cache"):
     ids: list[int]
 
     def run(self, evaluator: Evaluator) -> None:
-        with _locked(evaluator) as cache:
+        databases = map(database_def, process.read_catalogs(evaluator, 0).databases)
+        namespaces = {CACHE_DATABASE + suffix_of(each): each.namespace for each in databases}
+        for lock in sorted(space.root.glob(f"{CACHE_DATABASE}*")):
+            if lock.name in namespaces:
+                self._clean(evaluator, namespaces[lock.name])
+            else:
+                drop_database(space.root, lock.name)
+                lock.unlink(missing_ok=True)
+
+    def _clean(self, evaluator: Evaluator, namespace: str) -> None:
+        with _locked(evaluator, namespace) as cache:
             cache.evict(lambda each: each.id not in self.ids)
             cache.evict(lambda each: _is_full())
             due = "FROM pg_class WHERE oid = relation AND changes > 50 + reltuples / 10"
@@ -186,7 +204,7 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
 
     def run(self, evaluator: Evaluator) -> tuple[list[int], GatherResult | None]:
         feeds = [[each.rows[0] for each in shards] for shards in zip(*map(_decode_rows, self.changes), strict=True)]
-        with _locked(evaluator) as cache:
+        with _locked(evaluator, namespace_of(self.tables[0].name)) as cache:
             states = [self._advance(cache, *each) for each in zip(self.tables, self.since, feeds, strict=True)]
             found = None
             if self.work is not None and all(each.changed_ts <= self.ts <= each.ts for each in states):
@@ -216,6 +234,7 @@ class _CachedEvaluation(Evaluation):
     def __init__(self, cache: LockedCache, work: EvaluateGathered) -> None:
         super().__init__(cache.database, work)
         cache.database.context = work.gathered.plan.context
+        cache.database.entries.search_path = cache.database.context.search_path
         self._unlock = cache.unlock
 
     def _load(self, entries: list[TableDef]) -> None:

@@ -10,6 +10,7 @@ import os
 import shutil
 from collections.abc import Iterable
 from contextlib import suppress
+from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -19,6 +20,8 @@ from nodes.constants import Constants
 from txstore.errors import TooLarge, Unavailable
 
 CACHE_DATABASE, CACHE_DATABASE_ID = "cache", 1_000_000_000  # it has a quota of its own (table_cache.py)
+CACHE_DATABASE_IDS = 100_000_000  # each database of the store has its own, with one of this many ids
+_CACHES = "10????????"
 MIN_COUNTED_BYTES = 2 << 20  # smaller files of a database are mostly its catalogs
 RESERVED_BYTES = 2 << 30  # or a tenth of a small disk, which the node's data may share
 
@@ -52,19 +55,22 @@ class TempSpace:
 
     def check_backend(self, database_id: int, pid: int) -> None:
         """Raises TooLarge if there is no space left, and this process of PostgreSQL has a share in that."""
-        has_tables = database_id != CACHE_DATABASE_ID and self.database_bytes(database_id)
+        has_tables = not fnmatch(str(database_id), _CACHES) and self.database_bytes(database_id)
         if has_tables or self._glob(f"data*/base/pgsql_tmp/pgsql_tmp{pid}.*"):
             self._check(0)
 
     def database_bytes(self, database_id: int) -> int:
         return _bytes_in(self._glob(f"data*/base/{database_id}"), MIN_COUNTED_BYTES)
 
+    def cache_bytes(self) -> int:
+        return _bytes_in(self._glob(f"data*/base/{_CACHES}"), MIN_COUNTED_BYTES)
+
     def is_disk_low(self) -> bool:
         disk = shutil.disk_usage(self.root)
         return disk.free < min(RESERVED_BYTES, disk.total // 10)
 
     def _check(self, added: int) -> None:
-        databases = [each for each in self._glob("data*/base/*") if each.name != str(CACHE_DATABASE_ID)]
+        databases = [each for each in self._glob("data*/base/*") if not each.match(_CACHES)]
         used = _bytes_in(self._glob("temp/*")) + _bytes_in(databases, MIN_COUNTED_BYTES)
         if used + added > self.constants.temp_bytes:
             raise self._exceeded("this node's temporary files exceed")

@@ -16,20 +16,22 @@ from nodes.core.engine import Evaluator
 from nodes.postgres.analysis import analyse
 from nodes.postgres.connection import PostgresConnection, PostgresLost
 from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.databases import Catalogs, suffix_of
 from nodes.postgres.temp_files import CACHE_DATABASE, space
 from nodes.postgres.templates import make_template
 from nodes.sql.binding import Binder
-from nodes.sql.catalog import Catalog
-from nodes.sql.ddl.legacy import upgrade_entry
+from nodes.sql.databases import database_def
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
-from nodes.sql.schema import NO_LAYER, CatalogLayer, Change, TableDef
+from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
 from txstore.errors import TooLarge
 from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
 
 # The node's event loop decodes and binds plans up to this size.
 MAX_CACHED_CHARACTERS, MAX_CACHED_BYTES = 10_000, 64 << 10
 MAX_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
+
+MAX_CONNECTIONS = 8  # of one worker, each for another database
 
 T = TypeVar("T")
 
@@ -38,13 +40,12 @@ class _WorkerState:
     """Holds what this process keeps between tasks."""
 
     def __init__(self) -> None:
-        self.on_connected: Callable[[int], None] = lambda pid: None  # gets the id of the server's process
+        self.on_connected: Callable[[int, list[int]], None] = lambda pid, idle: None  # see `BackendConnected`
         self.on_maintenance: Callable[[bool], None] = lambda begins: None
-        self.database: EmbeddedDatabase | None = None
-        self.database_name = ""  # "" stands for any free one
-        self.entries = Catalog()
-        self.stored: dict[str, TableDef] = {}  # the entries as the store has them
-        self.synced: tuple[Evaluator, int, int, int] | None = None  # like `_planned_for`, then the catalog version
+        self.database: EmbeddedDatabase | None = None  # the one in use
+        self.database_name = ""  # without its suffix; "" stands for any free one
+        self.catalogs = Catalogs()
+        self._open: dict[tuple[str, str], EmbeddedDatabase] = {}  # by name and suffix, the least recently used first
         self.plans = PlanCache()
         self._planned_for: tuple[Evaluator, int, int] | None = None  # the store, `catalog_ts` and the layer
 
@@ -63,77 +64,88 @@ class _WorkerState:
         all workers take turns in the user's own one for such queries. pg_dump gets a second one, in which the user's
         other sessions do not replace the objects of its snapshot. Uncommitted schema changes get a third one.
         `session` is as in `Statement`."""
-        self.disconnect()
         application = msgspec.json.decode(session or "{}").get("settings", {}).get("application_name")
         kind = "private" if layer.version else "dump" if application == "pg_dump" else "catalog"
         self.database_name = f"{kind}{user}"
         try:
             yield
         finally:
+            self._close([key for key in self._open if key[0] == self.database_name])
             self.database_name = ""
-            self.disconnect()
 
     @contextmanager
-    def in_cache(self, evaluator: Evaluator) -> Iterator[EmbeddedDatabase]:
+    def in_cache(self, evaluator: Evaluator, context: StatementContext) -> Iterator[EmbeddedDatabase]:
         """Yields the database of table_cache.py, whose lock the caller holds. Other workers add entries to it, and
         drop some when the catalog has changed. The connection stays, because the next task may well be similar."""
         self.database_name = CACHE_DATABASE
-        if self.synced != (evaluator, 0, 0, evaluator.catalog_version):
-            self.disconnect()
         try:
-            self.connected().read_loaded()
-            yield self.database_for(evaluator, 0, NO_LAYER, DEFAULT_CONTEXT)
+            catalog = self.read_catalogs(evaluator, 0).of(context, NO_LAYER)
+            detail = database_def(catalog.entries.database)
+            if self.connected(detail).revision not in (None, catalog.revision):
+                self.disconnect()
+            self.connected(detail).read_loaded()
+            yield self.database_for(evaluator, 0, NO_LAYER, context)
         finally:
             self.database_name = ""
             if self.database is not None and self.database.connection.is_bloated:
                 self.disconnect()
 
-    def connected(self) -> EmbeddedDatabase:
-        if self.database is not None and self.database.connection.database != self.database_name:
-            self.disconnect()
-        if self.database is None or not self.database.connection.is_open:
-            self.disconnect()
+    def connected(self, detail: DatabaseDef) -> EmbeddedDatabase:
+        key = self.database_name, suffix_of(detail)
+        self._close([each for each, database in self._open.items() if not database.connection.is_open])
+        if (found := self._open.pop(key, None)) is None:
+            self._close(list(self._open)[: 1 - MAX_CONNECTIONS])
             # A user waits only for that user's own queries.
             is_for_tools = self.database_name not in ("", CACHE_DATABASE)
             with nullcontext() if is_for_tools else self.maintenance():
-                connection = PostgresConnection(space.root, self.database_name)
-                self.on_connected(connection.pid)
-                self.database = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
-        return self.database
+                connection = PostgresConnection(space.root, *key, detail.locale)
+                self._report(connection)
+                found = EmbeddedDatabase(connection, self.maintenance, is_for_tools)
+        elif found is not self.database:
+            self._report(found.connection)
+        self.database = self._open[key] = found
+        return found
+
+    def _report(self, connection: PostgresConnection) -> None:
+        self.database = None
+        self.on_connected(connection.pid, [each.connection.pid for each in self._open.values()])
+
+    def read_catalogs(self, evaluator: Evaluator, catalog_ts: int) -> Catalogs:
+        """Also leaves the databases that were dropped."""
+        if not self.catalogs.is_current(evaluator, catalog_ts):
+            with self.maintenance():
+                self.catalogs.read(evaluator, catalog_ts)
+            suffixes = {suffix_of(database_def(each)) for each in self.catalogs.databases}
+            self._close([key for key in self._open if key[1] not in suffixes and not catalog_ts])
+        return self.catalogs
 
     def database_for(
         self, evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer, context: StatementContext
     ) -> EmbeddedDatabase:
-        database, version = self.connected(), evaluator.catalog_version
+        catalog = self.read_catalogs(evaluator, catalog_ts).of(context, layer)
+        database = self.connected(database_def(catalog.entries.database))
         database.wait_for_vacuum()
-        source = evaluator, catalog_ts, layer.version
-        if self.synced != (*source, version):
-            if self._planned_for != source:
-                self.plans, self._planned_for = PlanCache(), source
-            self.synced = None
+        if self._planned_for != (source := (evaluator, catalog_ts, layer.version)):
+            self.plans, self._planned_for = PlanCache(), source
+        if database.revision is not catalog.revision:
             with self.maintenance():
-                self._read(version, _tables(evaluator, catalog_ts, layer))
-                is_usable = database.sync(self.entries)
+                is_usable = database.sync(catalog.entries)
             if not is_usable:
                 self.disconnect()
                 return self.database_for(evaluator, catalog_ts, layer, context)
-            self.synced = *source, version
+            database.revision = catalog.revision
         database.connection.trees.clear()
-        database.context = context
+        database.context, database.is_changing = context, False
         return database
 
-    def _read(self, version: int, tables: dict[str, TableDef]) -> None:
-        for name in self.stored.keys() - tables.keys():
-            self.entries.remove(name)
-        for name, table in tables.items():
-            if self.stored.get(name) is not table:
-                self.entries.put(upgrade_entry(table))
-        self.entries.version, self.stored = version, tables
-
     def disconnect(self) -> None:
-        if self.database is not None:
-            self.database.connection.close()
-        self.database = self.synced = None
+        """Closes the database that is in use."""
+        self._close([key for key, each in self._open.items() if each is self.database])
+
+    def _close(self, keys: list[tuple[str, str]]) -> None:
+        for database in map(self._open.pop, keys):
+            database.connection.close()
+            self.database = None if database is self.database else self.database
 
 
 process = _WorkerState()
@@ -157,15 +169,6 @@ def with_database(
     finally:
         if process.database is not None and process.database.connection.is_bloated:
             process.disconnect()
-
-
-def _tables(evaluator: Evaluator, catalog_ts: int, layer: CatalogLayer) -> dict[str, TableDef]:
-    tables = evaluator.tables_at(catalog_ts) if catalog_ts else evaluator.tables()
-    if layer.version:
-        change = msgspec.msgpack.decode(layer.change, type=Change)
-        changed = set(change.ids)
-        tables = [*[each for each in tables if each.id not in changed], *change.put]
-    return {table.name: table for table in tables}
 
 
 class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
@@ -248,7 +251,7 @@ class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
     result_type: ClassVar[Any] = None
 
     def run(self, _: object = None) -> None:
-        process.connected()
+        process.connected(DatabaseDef())
 
 
 def _binder(database: EmbeddedDatabase, key: Any, now_us: int) -> Binder:

@@ -10,25 +10,52 @@ import heapq
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
+from nodes.sql.databases import all_databases, database_def, find_database, require_database
 from nodes.sql.keys import slots_of_shard
 from nodes.sql.schema import ColumnDef, TableDef
 from nodes.sql.values.types import to_client
 from nodes.sql.versions import schema_object
-from txstore.protocol.messages import TablesRequest
-from txstore.protocol.requests import SchemaObject, ShardInfo, TableColumn, TableInfo
+from txstore.protocol.messages import (
+    DatabasesRequest,
+    DatabasesResponse,
+    DefinitionsRequest,
+    DefinitionsResponse,
+    TablesRequest,
+    TablesResponse,
+)
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.requests import DatabaseInfo, SchemaObject, ShardInfo, TableColumn, TableInfo
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_TABLES = 500
 PAGE_CHARACTERS = 250_000  # of the scripts in a page of definitions
 
+CatalogRequest = TablesRequest | DefinitionsRequest | DatabasesRequest
+
+
+def answer(catalog: Catalog, request: CatalogRequest) -> TablesResponse | DefinitionsResponse | DatabasesResponse:
+    """Raises BadRequest for an unknown database."""
+    if isinstance(request, TablesRequest):
+        return TablesResponse(request.request_id, tables(catalog, request))
+    if isinstance(request, DefinitionsRequest):
+        return DefinitionsResponse(request.request_id, definitions(catalog, request.after))
+    found = [find_database(catalog.table, request.name)] if request.name else [*all_databases(catalog.objects)]
+    return DatabasesResponse(request.request_id, [_database(each) for each in found if each is not None])
+
+
+def _database(entry: TableDef) -> DatabaseInfo:
+    detail = database_def(entry)
+    return DatabaseInfo(entry.short_name, detail.namespace, detail.allows_connections, dict(detail.settings))
+
 
 def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
     """Returns the requested page of the catalog, with at most MAX_TABLES tables."""
+    namespace = database_def(require_database(catalog.table, request.database)).namespace
     if request.name:
-        found = catalog.user_tables.get(request.name)
+        found = None if namespace_of(request.name) else catalog.user_tables.get(namespace + request.name)
         return [] if found is None else [_table(found)]
-    names = [name for name in catalog.user_tables if not name.startswith(SYSTEM_PREFIX)]
-    first = bisect.bisect_right(names, request.after)
+    names = [it for it in catalog.user_tables if namespace_of(it) == namespace and not it.startswith(SYSTEM_PREFIX)]
+    first = bisect.bisect_right(names, namespace + request.after)
     page = names[first : first + max(0, min(request.limit, MAX_TABLES))]
     return [_table(catalog.user_tables[name]) for name in page]
 
@@ -62,7 +89,9 @@ def _table(table: TableDef) -> TableInfo:
     primary_key, shard_by = (
         [] if table.has_hidden_key else [names[at] for at in key] for key in (table.primary_key, table.shard_by)
     )
-    return TableInfo(table.name, table.version, columns, primary_key, shard_by, [check.name for check in table.checks])
+    return TableInfo(
+        table.local_name, table.version, columns, primary_key, shard_by, [check.name for check in table.checks]
+    )
 
 
 def _column(column: ColumnDef) -> TableColumn:

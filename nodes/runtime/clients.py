@@ -122,7 +122,7 @@ class ClientHandler:
         gateway = self._gateway()
         if gateway is None:
             _send_error(connection, message.request_id, not_bootstrapped())
-        elif isinstance(message, messages.TablesRequest | messages.DefinitionsRequest):
+        elif isinstance(message, listing.CatalogRequest):
             self._on_schema(gateway, connection, message)
         elif isinstance(message, messages.ChangesRequest | messages.VersionsRequest):
             self._on_changes(gateway, connection, message)
@@ -231,17 +231,14 @@ class ClientHandler:
         else:
             submit(None)
 
-    def _on_schema(
-        self, gateway: Gateway, connection: Connection, message: messages.TablesRequest | messages.DefinitionsRequest
-    ) -> None:
+    def _on_schema(self, gateway: Gateway, connection: Connection, message: listing.CatalogRequest) -> None:
         def callback(error: StoreError | None) -> None:
-            if error is not None:
-                _send_error(connection, message.request_id, error)
-            elif isinstance(message, messages.TablesRequest):
-                _send(connection, messages.TablesResponse(message.request_id, listing.tables(gateway.catalog, message)))
-            else:
-                definitions = listing.definitions(gateway.catalog, message.after)
-                _send(connection, messages.DefinitionsResponse(message.request_id, definitions))
+            try:
+                if error is not None:
+                    raise error
+                _send(connection, listing.answer(gateway.catalog, message))
+            except StoreError as failure:
+                _send_error(connection, message.request_id, failure)
 
         gateway.rpc.refresh_catalog(deadline_after(gateway.host.now, message.timeout_ms), callback)
 

@@ -41,6 +41,7 @@ _MESSAGES: dict[type, str] = {
     messages.AnnotateRequest: "",
     messages.ShardsRequest: READ,
     messages.TablesRequest: READ,
+    messages.DatabasesRequest: READ,
     messages.DefinitionsRequest: READ,
     messages.ChangesRequest: READ,
     messages.TransactionsRequest: MONITOR,

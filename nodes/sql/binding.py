@@ -324,7 +324,7 @@ class InsertBinder:
         key = [row[at] for at in table.primary_key]
         if None in key:
             message = f'null value in column "{table.columns[table.primary_key[key.index(None)]].name}"'
-            reason = f'{message} of relation "{table.name}" violates not-null constraint'
+            reason = f'{message} of relation "{table.local_name}" violates not-null constraint'
             raise ConstraintViolation(reason, sqlstate="23502")
         return key
 
@@ -389,6 +389,12 @@ class Binder:
             bound.gathered = GatherStatement(_with_row_count(plan.gathered, values), values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
         bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
+        if plan.absent:
+            bound.absent = plan.absent
+            for fragment in bound.fragments.values():
+                fragment.absent = plan.absent
+            if bound.gathered is not None:
+                bound.gathered.absent = plan.absent
         bound.zone = plan.times.zone
         bound.outline = plan.outline
         return bound

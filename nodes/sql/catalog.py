@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
+from nodes.sql.databases import database_def, require_database
 from nodes.sql.schema import (
+    COLLATION,
+    DATABASE,
+    EXTENSION,
     FOREIGN_KEY,
     IMPLICIT_KINDS,
     INDEX,
     ROUTINES,
+    SCHEMA,
     SEQUENCE,
     TABLE,
     TRIGGER,
@@ -16,6 +21,8 @@ from nodes.sql.schema import (
     ForeignKeyDef,
     TableDef,
 )
+from txstore.protocol.namespaces import BUILT_IN, marker_name, namespace_of
+from txstore.protocol.requests import DEFAULT_CONTEXT
 
 
 class Catalog:
@@ -23,6 +30,10 @@ class Catalog:
 
     def __init__(self, version: int = 0, entries: Iterable[TableDef] = ()) -> None:
         self.version = version
+        # A worker has a catalog for each database, and sets these three for the task at hand.
+        self.database = require_database(lambda name: None, DEFAULT_CONTEXT.database)
+        self.search_path = DEFAULT_CONTEXT.search_path
+        self.dropped_names: set[str] = set()  # of committed entries, which the task's own transaction has given up
         self.by_name: dict[str, TableDef] = {}
         self.by_id: dict[int, TableDef] = {}
         self._by_short_name: dict[str, dict[str, None]] = {}
@@ -64,10 +75,48 @@ class Catalog:
     def table(self, name: str) -> TableDef | None:
         return self.by_name.get(name)
 
-    def mentioned(self, identifiers: Iterable[str]) -> list[TableDef]:
-        return _ordered(
-            self.by_name[name] for short_name in identifiers for name in self._by_short_name.get(short_name, ())
-        )
+    @property
+    def namespace(self) -> str:
+        return database_def(self.database).namespace
+
+    def schema(self, name: str) -> TableDef | None:
+        return self.by_name.get(self.namespace + name_in_catalog(SCHEMA, name, name))
+
+    @property
+    def path_schemas(self) -> list[TableDef]:
+        return [each for each in map(self.schema, self.search_path) if each is not None]
+
+    def mentioned(self, identifiers: Collection[str]) -> list[TableDef]:
+        """Leaves out the objects of schemas that are neither mentioned nor on the search path."""
+        found = [self.by_name[name] for short_name in identifiers for name in self._by_short_name.get(short_name, ())]
+        schemas = {name.partition(".")[0] for name in (*identifiers, *self.search_path)}
+        return _ordered(each for each in found if each.kind != DATABASE and not self._is_outside(each, schemas))
+
+    def _is_outside(self, entry: TableDef, schemas: set[str]) -> bool:
+        """A dot within a name can only make this False."""
+        head, dot, _ = entry.local_name.partition(".")
+        return bool(dot) and head not in schemas and self.schema(head) is not None
+
+    def absent_names(self, identifiers: Collection[str]) -> tuple[str, ...]:
+        """Returns the names under which a new entry could give a statement with these identifiers another meaning: the
+        marker of the database, and what would come earlier on the search path."""
+        detail, found = database_def(self.database), set[str]()
+        if self.database.short_name not in BUILT_IN:
+            found.add(marker_name(detail.namespace, detail.renames))
+        path = [each for each in self.search_path if each != "pg_catalog"]
+        for short_name in {each.short_name for each in self.mentioned(identifiers) if each.kind != SCHEMA}:
+            for schema in path[:-1]:
+                is_missing = schema != "public" and self.schema(schema) is None
+                name = (
+                    name_in_catalog(SCHEMA, schema, schema)
+                    if is_missing
+                    else name_in_catalog(TABLE, schema, short_name)
+                )
+                if detail.namespace + name in self.by_name:
+                    break
+                if not namespace_of(name):
+                    found.add(detail.namespace + name)
+        return tuple(sorted(found - self.dropped_names))
 
     def dependents(self, entry: TableDef) -> list[TableDef]:
         return _ordered(self.by_name[name] for name in self._dependents.get(entry.name, ()))
@@ -102,6 +151,15 @@ class Catalog:
             return [self.by_name[entry.depends_on[0]]]
         keys = [key for key in self.foreign_keys(entry) if key.depends_on[1] == entry.name]
         return [key for key in keys if isinstance(key.detail, ForeignKeyDef) and key.detail.has_action]
+
+
+def name_in_catalog(kind: str, schema_name: str, short_name: str) -> str:
+    """Returns the name within its database. The entry has the database's namespace in front of that."""
+    if kind in (*IMPLICIT_KINDS, COLLATION):  # each has a name space of its own
+        return f"{short_name} ({kind})" if kind == EXTENSION else f"{schema_name}.{short_name} ({kind})"
+    if kind == SCHEMA:
+        return f"{short_name}."
+    return short_name if schema_name == "public" else f"{schema_name}.{short_name}"
 
 
 def closure(entries: Iterable[TableDef], follow: Callable[[TableDef], Iterable[TableDef]]) -> list[TableDef]:

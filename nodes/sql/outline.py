@@ -20,10 +20,10 @@ def outline(plan: Plan) -> str:
     if plan.gathered is not None:
         lines = _gathered(plan.gathered)
     elif isinstance(pushdown, InsertPlan):
-        lines = [f"The shards insert into {pushdown.table.name}"]
+        lines = [f"The shards insert into {pushdown.table.local_name}"]
     elif isinstance(pushdown, SearchPlan) and pushdown.table is not None and pushdown.route is not None:
         path = _key_path(pushdown.table, pushdown.route.depth, set(pushdown.route.key_columns))
-        lines = [f"Read {pushdown.table.name}, {path}", f"The shards run the {plan.kind.upper()}"]
+        lines = [f"Read {pushdown.table.local_name}, {path}", f"The shards run the {plan.kind.upper()}"]
     text = "\n".join(lines)
     return text if len(text) <= MAX_CHARACTERS else f"{text[: MAX_CHARACTERS - 1]}…"
 
@@ -36,7 +36,7 @@ def _gathered(plan: GatherPlan) -> list[str]:
         earlier.update(scans)
     if lines:
         lines.append("The gateway evaluates the statement on these rows")
-    return lines + [f"Write {plan.tables[at].table.name}" for at in plan.written]
+    return lines + [f"Write {plan.tables[at].table.local_name}" for at in plan.written]
 
 
 def _read(plan: GatherPlan, at: int, earlier: set[int]) -> str:
@@ -52,10 +52,12 @@ def _read(plan: GatherPlan, at: int, earlier: set[int]) -> str:
         row_filter.order, row_filter.limit = order, 1
     index = None if scan.wait == SKIP_LOCKED else best_index(stored, row_filter)
     depth = len(row_filter.keys([table.columns[each].sql for each in table.primary_key])[0])
-    path = _key_path(table, depth, set(table.primary_key[:depth])) if index is None else f"by index {index.name}"
-    sources = {plan.tables[plan.scans[each.source[0]].table].table.name for each in equal if each.source is not None}
+    path = _key_path(table, depth, set(table.primary_key[:depth])) if index is None else f"by index {index.local_name}"
+    sources = {
+        plan.tables[plan.scans[each.source[0]].table].table.local_name for each in equal if each.source is not None
+    }
     joined = f", for the rows of {' and '.join(sorted(sources))}" if sources else ""
-    return f"Read {table.name}, {path}{joined}{'' if order is None else ', first rows only'}"
+    return f"Read {table.local_name}, {path}{joined}{'' if order is None else ', first rows only'}"
 
 
 def _key_path(table: TableDef, depth: int, known: set[int]) -> str:

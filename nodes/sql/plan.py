@@ -291,6 +291,8 @@ class Plan(msgspec.Struct, array_like=True):
     times: TimeSettings = DEFAULT_TIMES
     type_ids: dict[int, int] = {}  # see `Description`
     template: Template | None = None
+    absent: tuple[str, ...] = ()  # see `Catalog.absent_names`
+    database: list[tuple[str, int, int]] = []  # like `entries`, but no shard checks or locks it
     outline: str = ""  # see outline.py
 
 
@@ -329,6 +331,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     session: str = ""
     lock_timeout_ms: int = 0
     may_spool: bool = False
+    absent: tuple[str, ...] = ()
     drawn: list[SequenceState] = []  # the states before the values that it has already taken from its sequences
     unused: dict[int, tuple[int, bool, int]] | None = None  # the `blocks` of a run that needed an advisory lock
 
@@ -359,6 +362,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     description: Description | None = None  # the statement is only described
     unlockable_table: str = ""  # it is a user's own statement, and reads this table, which users must not lock
     zone: str = ""  # see `TimeSettings`
+    absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
 
     @property

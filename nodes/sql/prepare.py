@@ -156,7 +156,9 @@ class PlanCache:
 
 
 def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
-    for name, id, version in binder.plan.entries:
+    if any(catalog.table(name) is not None for name in binder.plan.absent):
+        return False
+    for name, id, version in binder.plan.entries + binder.plan.database:
         entry = catalog.table(name)
         if entry is None or (entry.id, entry.version) != (id, version):
             return False

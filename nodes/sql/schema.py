@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from txstore.protocol.namespaces import local_name
 from txstore.protocol.versions import VersionScan
 
 SMALLINT, INT, BIGINT, NUMERIC, REAL, DOUBLE = "SMALLINT", "INT", "BIGINT", "NUMERIC", "REAL", "DOUBLE PRECISION"
@@ -26,6 +27,8 @@ ROUTINES, TRIGGER = ("function", "procedure", "aggregate"), "trigger"
 EXTENSION, COLLATION = "extension", "collation"
 SEARCH_CONFIGURATION, SEARCH_DICTIONARY = "text search configuration", "text search dictionary"
 IMPLICIT_KINDS = (EXTENSION, SEARCH_CONFIGURATION, SEARCH_DICTIONARY)  # a statement can use these without their names
+DATABASE = "database"
+SHARED_KINDS = (DATABASE,)  # these belong to the cluster, and every database sees them
 IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
 
 SHARD_SLOTS = 1024
@@ -154,6 +157,41 @@ class SequenceState(msgspec.Struct, array_like=True, frozen=True):
     is_called: bool
 
 
+class Locale(msgspec.Struct, array_like=True, frozen=True):
+    """Holds the options of CREATE DATABASE with these names."""
+
+    locale_provider: str = "libc"
+    lc_collate: str = "C"
+    lc_ctype: str = "C"
+    builtin_locale: str = ""
+    icu_locale: str = ""
+    icu_rules: str = ""
+
+    @property
+    def columns(self) -> dict[str, str | None]:
+        """Returns it as pg_database has it."""
+        return {
+            "datlocprovider": self.locale_provider.removeprefix("lib")[0],
+            "datcollate": self.lc_collate,
+            "datctype": self.lc_ctype,
+            "datlocale": self.builtin_locale or self.icu_locale or None,
+            "daticurules": self.icu_rules or None,
+        }
+
+
+class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
+    """The names of its objects begin with its `namespace` (txstore/protocol/namespaces.py)."""
+
+    namespace: str = ""
+    locale: Locale = Locale()
+    is_template: bool = False
+    allows_connections: bool = True
+    settings: tuple[tuple[str, str], ...] = ()
+    comment: str = ""
+    owner: str = ""
+    renames: int = 0
+
+
 class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
     """Names the table that a copy or a TRUNCATE has replaced. If all rows have kept their values, `columns` has the old
     position of each column, or -1 for a new one."""
@@ -185,7 +223,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     sql_name: str = ""
     script: str = ""
     depends_on: tuple[str, ...] = ()
-    detail: IndexDef | ForeignKeyDef | SequenceDef | None = None
+    detail: IndexDef | ForeignKeyDef | SequenceDef | DatabaseDef | None = None
     key_name: str = ""  # the constraint that a duplicate key violates
     complete_at: int = 0
     job_id: str = ""
@@ -201,6 +239,11 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def physical(self) -> str:
         """Returns the engine's name for the table of current rows. Old versions are in `physical + "__history"`."""
         return f"t{self.id}_{self.shape}"
+
+    @property
+    def local_name(self) -> str:
+        """Returns the name without the namespace of its database, for messages."""
+        return local_name(self.name)
 
     @property
     def visible(self) -> list[int]:
@@ -379,6 +422,7 @@ class Fragment(msgspec.Struct, array_like=True):
     read_ts: int = 0  # a step of a transaction reads this snapshot and its own writes, and does not take the `locks`
     versions: VersionScan | None = None  # the snapshot reads these for a backup instead of running SQL
     spills_ddl: bool = False  # the `ddl` takes effect for the transaction's next step, and not only at its commit
+    absent: tuple[str, ...] = ()  # the plan is stale if an entry has one of these names
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

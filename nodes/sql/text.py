@@ -248,7 +248,7 @@ def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> t
     lexemes = [token.text for token in tokens]
     if _creates_from_query(lexemes):
         raise NotSupported("CREATE TABLE AS: create the table, and then use INSERT … SELECT")
-    if lexemes[:2] == ["comment", "on"] and lexemes[2] in ("database", "rule"):
+    if lexemes[:2] == ["comment", "on"] and lexemes[2] == "rule":
         raise NotSupported(f"COMMENT ON {lexemes[2].upper()}")
     if lexemes[:2] == ["create", "schema"] and {"create", "grant"} & set(lexemes[2:]):
         raise NotSupported("statements within CREATE SCHEMA: send them as a list")
@@ -272,14 +272,14 @@ def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> t
 
 
 def _constraint_names(tokens: list[Token]) -> tuple[str, ...]:
-    """Returns each name with its schema in front, unless that is `public`. ALL has the empty name."""
+    """Returns each name with its schema in front, if it is written so. ALL has the empty name."""
     lexemes = [token.text for token in tokens]
     if "&" in lexemes:
         raise NotSupported("a name with Unicode escapes in SET CONSTRAINTS")
     paths = [
         [name(lexeme) for lexeme in path if lexeme != "."] for is_name, path in groupby(lexemes, ",".__ne__) if is_name
     ]
-    return ("",) if lexemes == ["all"] else tuple([".".join(path[-2:]).removeprefix("public.") for path in paths])
+    return ("",) if lexemes == ["all"] else tuple([".".join(path[-2:]) for path in paths])
 
 
 def _name_list(tokens: list[Token]) -> tuple[str, ...]:

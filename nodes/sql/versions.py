@@ -8,7 +8,7 @@ import msgspec
 
 from nodes.sql import sequences
 from nodes.sql.ddl.legacy import upgrade_entry
-from nodes.sql.schema import BOOLEAN, SEQUENCE, TABLE, IndexDef, SequenceState, TableDef
+from nodes.sql.schema import BOOLEAN, SEQUENCE, TABLE, DatabaseDef, IndexDef, SequenceState, TableDef
 from nodes.sql.values import types
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn
@@ -20,7 +20,10 @@ def schema_object(stored: TableDef) -> SchemaObject:
     has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
     shard_by = [entry.columns[at].name for at in entry.shard_by] if has_shard_key else []
     needs = list(entry.depends_on)
-    return SchemaObject(entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by)
+    namespace = entry.detail.namespace if isinstance(entry.detail, DatabaseDef) else ""
+    return SchemaObject(
+        entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by, namespace
+    )
 
 
 def definition_version(entry: TableDef, ts: int, is_dropped: bool) -> DefinitionVersion:

@@ -122,6 +122,7 @@ class Worker(asyncio.Protocol):
         self._pool = pool
         self._processes: list[ProcessHandle] = []  # its own, and its process in the embedded PostgreSQL
         self._cpu_s = self._maintenance_s = 0.0
+        self._backends: dict[int, PostgresBackend] = {}  # it keeps one for each database that it has served lately
         self._is_in_maintenance = False
         self._is_stopped = False
         self._frame_decoder = FrameDecoder(MAX_NODE_BYTES)
@@ -143,11 +144,7 @@ class Worker(asyncio.Protocol):
                 self._processes = [ProcessHandle(reply.pid)]
                 self._pool.on_ready(self)
             elif isinstance(reply, BackendConnected):
-                self._abandon_backend()
-                self._cpu_s -= WARMUP_ALLOWANCE_S
-                with suppress(ProcessLookupError):
-                    self._processes.append(PostgresBackend(reply.pid))
-                self.apply_priority()
+                self._switch_backend(reply)
             elif isinstance(reply, Maintenance):
                 if not reply.begins:
                     self.cpu_s()
@@ -157,7 +154,7 @@ class Worker(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._pool.on_lost(self)
-        self._abandon_backend()
+        self._abandon_backends([])
 
     @property
     def is_connected(self) -> bool:
@@ -178,10 +175,20 @@ class Worker(asyncio.Protocol):
         states = (each.state() for each in reversed(self._processes))
         return not self._is_in_maintenance and all(state in (SLEEPING, EXITED) for state in states)
 
-    def _abandon_backend(self) -> None:
-        if self._processes and isinstance(backend := self._processes[-1], PostgresBackend):
-            self._processes.pop()
-            backend.abandon(asyncio.get_running_loop())
+    def _switch_backend(self, reply: BackendConnected) -> None:
+        self.cpu_s()
+        self._abandon_backends([reply.pid, *reply.idle])
+        with suppress(ProcessLookupError):
+            if reply.pid not in self._backends:
+                self._cpu_s -= WARMUP_ALLOWANCE_S
+                self._backends[reply.pid] = PostgresBackend(reply.pid)
+            self._processes.append(self._backends[reply.pid])
+        self.apply_priority()
+
+    def _abandon_backends(self, kept: list[int]) -> None:
+        del self._processes[1:]
+        for pid in [each for each in self._backends if each not in kept]:
+            self._backends.pop(pid).abandon(asyncio.get_running_loop())
 
     def work(self, pending: PendingTask) -> None:
         self.cpu_s()  # PostgreSQL has cleaned up after the last task meanwhile

@@ -42,7 +42,7 @@ def serve(channel: socket.socket) -> None:
         except ConnectionError:
             os._exit(0)  # the node has gone; within a task, an exception would be logged as a bug
 
-    process.on_connected = lambda pid: send(BackendConnected(pid))
+    process.on_connected = lambda pid, idle: send(BackendConnected(pid, idle))
     process.on_maintenance = lambda begins: send(Maintenance(begins))
     send(WorkerReady(os.getpid()))
     garbage = GcTrigger()  # planning leaves few cycles, but large ones

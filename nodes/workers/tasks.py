@@ -20,7 +20,7 @@ from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows
-from nodes.sql.gather.steps import ComputeValues, IndexLookup, PlanRead, RereadRows, SameRows, TakeTopN
+from nodes.sql.gather.steps import ComputeValues, IndexLookup, InsertRows, PlanRead, RereadRows, SameRows, TakeTopN
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import TABLE, ShardRows
 from nodes.storage.merge import results_of
@@ -86,7 +86,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
         | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
-        | FillCopy | ReadCache | CleanCache | SameRows | CheckExclusion
+        | FillCopy | ReadCache | CleanCache | SameRows | CheckExclusion | InsertRows
     )  # fmt: skip
 
 
@@ -97,9 +97,10 @@ class WorkerReady(msgspec.Struct, array_like=True, tag="ready"):
 
 
 class BackendConnected(msgspec.Struct, array_like=True, tag="connected"):
-    """A worker reports the id of its new process in the embedded PostgreSQL."""
+    """A worker reports the id of the process in the embedded PostgreSQL that it uses now, and of its `idle` ones."""
 
     pid: int
+    idle: list[int] = []
 
 
 class Maintenance(msgspec.Struct, array_like=True, tag="maintenance"):

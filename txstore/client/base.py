@@ -47,12 +47,14 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
     _env: type[ClientEnvironment]  # the default, which the blocking and the asyncio subclass each set
 
-    def __init__(self, pool: ConnectionPool, timeout: float, user: int = 0) -> None:
+    def __init__(
+        self, pool: ConnectionPool, timeout: float, user: int = 0, database: str = requests.DEFAULT_DATABASE
+    ) -> None:
         if not 0 < timeout < math.inf:
             raise ValueError(f"a timeout is a number of seconds above 0, not {timeout}")
         self._pool = pool
         self._timeout = timeout
-        self._channel = UserChannel(pool, user)
+        self._channel = UserChannel(pool, user, database)
 
     @classmethod
     def connect(
@@ -86,7 +88,12 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Returns a client whose transactions belong to `user`. It is cheap to create, shares this client's
         connections, and closes with it. The program numbers its users from 1 to 16,777,215, and 0 is the program
         itself. Other numbers raise BadRequest."""
-        return type(self)(self._pool, self._timeout, user)
+        return type(self)(self._pool, self._timeout, user, self._channel.database)
+
+    def in_database(self, name: str) -> Self:
+        """Returns a client whose statements, tables and feeds are those of this database. It shares the connections,
+        like `on_behalf_of`. Its calls raise BadRequest (3D000) if there is no such database."""
+        return type(self)(self._pool, self._timeout, self._channel.user, name)
 
     async def close(self) -> None:
         """Closes the idle connections. Later calls raise Unavailable."""
@@ -98,6 +105,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         lock or the id of its lease, it raises LockLost unless that lock is held."""
         if fence not in ("", ()):
             request = msgspec.structs.replace(request, conditions=conditions_of(fence))
+        if self._channel.database != requests.DEFAULT_DATABASE:
+            request = msgspec.structs.replace(request, statements=self._channel.in_database(request.statements))
         return await Submission(self._channel, request, in_order).run()
 
     async def execute(
@@ -285,6 +294,13 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
             raise BadRequest(f"a note is (id, at_us, step, group, detail): {error}; none was kept") from error
         await self._call(lambda n, ms: messages.AnnotateRequest(n, checked), messages.AnnotateResponse, timeout)
 
+    async def databases(self, name: str = "", timeout: float | None = None) -> list[requests.DatabaseInfo]:
+        """Returns all databases in the order of their names, or only the one with this `name`, if it exists."""
+        response = await self._call(
+            lambda n, ms: messages.DatabasesRequest(n, name, ms), messages.DatabasesResponse, timeout
+        )
+        return response.databases
+
     async def tables(
         self, after: str = "", limit: int | None = None, timeout: float | None = None
     ) -> list[requests.TableInfo]:
@@ -306,7 +322,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         return found[0]
 
     async def definitions(self, timeout: float | None = None) -> list[requests.SchemaObject]:
-        """Returns all objects of the schema, by their ids. A schema change between two pages may show in part."""
+        """Returns the objects of all databases, by their ids. A schema change between two pages may show in part."""
         found: list[requests.SchemaObject] = []
 
         def make_request(request_id: int, ms: int) -> messages.DefinitionsRequest:
@@ -363,7 +379,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
 
     async def _tables(self, name: str, after: str, page_size: int, timeout: float | None) -> list[requests.TableInfo]:
         def make_request(request_id: int, ms: int) -> messages.TablesRequest:
-            return messages.TablesRequest(request_id, name, after, page_size, ms)
+            return messages.TablesRequest(request_id, name, after, page_size, ms, self._channel.database)
 
         return (await self._call(make_request, messages.TablesResponse, timeout)).tables
 

@@ -178,6 +178,10 @@ class Cluster:
         """See `BaseCluster.on_behalf_of`."""
         return Cluster(self._base.on_behalf_of(user))
 
+    def in_database(self, name: str) -> Cluster:
+        """See `BaseCluster.in_database`."""
+        return Cluster(self._base.in_database(name))
+
     def transaction(self, timeout: float | None = None, priority: str = "", fence: Fence = "") -> Transaction:
         """See `BaseCluster.transaction`."""
         return Transaction(self._base.transaction(timeout, priority, fence))
@@ -253,6 +257,7 @@ class Cluster:
     versions = _blocking(BaseCluster.versions)
     commits = _blocking(BaseCluster.commits)
     annotate = _blocking(BaseCluster.annotate)
+    databases = _blocking(BaseCluster.databases)
     tables = _blocking(BaseCluster.tables)
     definitions = _blocking(BaseCluster.definitions)
     table = _blocking(BaseCluster.table)

@@ -48,7 +48,7 @@ class FeedMixin(ABC):
 
         def make_request(request_id: int, ms: int) -> ChangesRequest:
             wait_ms = max(0, min(round(wait * 1_000), ms - round(seconds * 250)))  # the rest is for the read
-            return ChangesRequest(request_id, table, first, last, limit, wait_ms, ms)
+            return ChangesRequest(request_id, table, first, last, limit, wait_ms, ms, self._channel.database)
 
         return (await call_any_node(self._channel, make_request, ChangesResponse, seconds + 2 * wait)).page
 

@@ -24,6 +24,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.structs import replace
+
 from txstore.client.balancer import ANY, Candidates, LoadBalancer
 from txstore.client.connection import Connection
 from txstore.client.environment import Address, ClientEnvironment, Deadline, Wakeup
@@ -34,6 +36,7 @@ from txstore.protocol.capabilities import is_supported
 from txstore.protocol.credentials import Credential
 from txstore.protocol.frames import FrameError
 from txstore.protocol.messages import ErrorResponse, ExecuteResponse, FromClient, StatusRequest, StatusResponse
+from txstore.protocol.requests import DEFAULT_DATABASE, Statement
 
 PROBE_AFTER_S = 0.5
 # A handshake takes milliseconds of CPU time. If hundreds shared that, as after a failover, none would finish in time.
@@ -389,14 +392,26 @@ class UserChannel:
     """Sends requests through the pool on behalf of one user. User 0 is the program that holds the cluster secret.
     Raises BadRequest if `user` does not fit in an id."""
 
-    __slots__ = ("_pool", "user", "env")
+    __slots__ = ("_pool", "user", "env", "database")
 
-    def __init__(self, pool: ConnectionPool, user: int) -> None:
+    def __init__(self, pool: ConnectionPool, user: int, database: str = DEFAULT_DATABASE) -> None:
         if not 0 <= user <= ids.MAX_USER:
             raise BadRequest(f"a user is a number from 0 to {ids.MAX_USER}, not {user}; nothing was asked")
         self.env = pool.env
         self._pool = pool
         self.user = user
+        self.database = database
+
+    def in_database(self, statements: Sequence[Statement]) -> list[Statement]:
+        """Sends them to the channel's database, unless they name another one or are for the store's own tables."""
+        if self.database == DEFAULT_DATABASE:
+            return list(statements)
+        return [
+            each
+            if each.is_internal or each.context.database != DEFAULT_DATABASE
+            else replace(each, context=replace(each.context, database=self.database))
+            for each in statements
+        ]
 
     def candidates(self, node_id: int = 0) -> Candidates:
         return self._pool.candidates(node_id)

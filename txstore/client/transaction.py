@@ -257,7 +257,7 @@ class AsyncTransaction:
 
     async def submit(self, statements: list[Statement]) -> list[Result]:
         """Runs the statements atomically and returns their results."""
-        return await self._run(RUN, statements)
+        return await self._run(RUN, self._channel.in_database(statements))
 
     async def savepoint(self, name: str) -> None:
         """Creates a savepoint, which hides an earlier one of the same name."""

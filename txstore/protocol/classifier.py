@@ -41,7 +41,8 @@ _COMMAND = re.compile(
 )
 _TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|value|to)|owner to|set( schema)?) ")
 _SUPPORTED_DDL = re.compile(
-    r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) (table|view|index|sequence)"
+    r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) database"
+    r"|(create|alter|drop) (table|view|index|sequence)"
     r"|(create( or replace)?|alter|drop) (function|procedure|routine|aggregate|(constraint )?trigger)"
     r"|(create|drop) (extension|collation|text search (configuration|dictionary))"
     r"|alter text search configuration (\S+ \. )?\S+ (add|alter|drop)"

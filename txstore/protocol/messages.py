@@ -227,6 +227,7 @@ class TablesRequest(ClientMessage, array_like=True, tag=30):
     after: str = ""
     limit: int = 100
     timeout_ms: int = 10_000
+    database: str = requests.DEFAULT_DATABASE
 
 
 class TablesResponse(msgspec.Struct, array_like=True, tag=31):
@@ -240,6 +241,19 @@ class DefinitionsRequest(ClientMessage, array_like=True, tag=38):
     request_id: int
     after: int = 0
     timeout_ms: int = 10_000
+
+
+class DatabasesRequest(ClientMessage, array_like=True, tag=260):
+    """Asks for the database `name`, or else for all. It is answered like TablesRequest."""
+
+    request_id: int
+    name: str = ""
+    timeout_ms: int = 10_000
+
+
+class DatabasesResponse(msgspec.Struct, array_like=True, tag=261):
+    request_id: int
+    databases: list[requests.DatabaseInfo]
 
 
 class DefinitionsResponse(msgspec.Struct, array_like=True, tag=39):
@@ -258,6 +272,7 @@ class ChangesRequest(ClientMessage, array_like=True, tag=202):
     limit: int
     wait_ms: int
     timeout_ms: int
+    database: str = requests.DEFAULT_DATABASE
 
 
 class ChangesResponse(msgspec.Struct, array_like=True, tag=203):
@@ -354,12 +369,14 @@ WorkloadRequest = ActivityRequest | StatisticsRequest | TableSizesRequest | Canc
 FromClient = (
     ExecuteRequest | BeginRequest | TxnRequest | TxnLookupRequest | StatusRequest | TransactionsRequest | TraceRequest
     | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
-    | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DefinitionsRequest | ChangesRequest
+    | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DatabasesRequest
+    | DefinitionsRequest | ChangesRequest
     | VersionsRequest
 )  # fmt: skip
 ToClient = (
     AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse
     | TransactionsResponse | TraceResponse | TablesResponse | ShardsResponse | TransferLeaderResponse
     | ChangeNodesResponse | AnnotateResponse | CommitsResponse | MetricsResponse | WorkloadResponse
+    | DatabasesResponse
     | DefinitionsResponse | ChangesResponse | VersionsResponse
 )  # fmt: skip

@@ -84,6 +84,7 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     """Holds what gives a statement's text its meaning, and so is part of the key of its plan."""
 
     database: str = DEFAULT_DATABASE
+    namespace: str = ""  # a session names that of its database, so that it never reaches a later one of that name
     search_path: tuple[str, ...] = ("public",)  # the names of schemas, with the user's name in place of "$user"
     checks_bodies: bool = True  # the setting check_function_bodies
 
@@ -296,6 +297,16 @@ class SchemaObject(msgspec.Struct, array_like=True, frozen=True):
     script: str
     needs: list[str]
     shard_by: list[str]
+    namespace: str = ""  # only a database has this, and the names of its objects begin with it
+
+
+class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):
+    """`settings` are the defaults of its SQL sessions. namespaces.py explains the `namespace`."""
+
+    name: str = DEFAULT_DATABASE
+    namespace: str = ""
+    allows_connections: bool = True
+    settings: dict[str, str] = {}
 
 
 class ShardInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from nodes.core.engine import Engine
+from nodes.sql.databases import database_def, find_database
 from nodes.sql.feed import Lineage
 from nodes.sql.schema import CATALOG_TABLE, TABLE, TableDef
+from txstore.protocol.namespaces import namespace_of
 
 
 class Catalog:
@@ -45,6 +47,14 @@ class Catalog:
 
     def table(self, name: str) -> TableDef | None:
         return None if self._engine is None else self._engine.table_named(name)
+
+    def table_in(self, database: str, name: str) -> TableDef | None:
+        """Looks up a name that a client has given."""
+        found = find_database(self.table, database)
+        return None if found is None or namespace_of(name) else self.table(database_def(found).namespace + name)
+
+    def had_any(self, names: tuple[str, ...], ts: int) -> bool:
+        return self._engine is not None and any(self._engine.had_name(name, ts) for name in names)
 
     def table_of(self, table: int) -> TableDef | None:
         """Looks up a table by its id."""

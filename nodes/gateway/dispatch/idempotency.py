@@ -29,6 +29,7 @@ from txstore.protocol import ids
 from txstore.protocol.requests import (
     ABORTED,
     COMMITTED,
+    DEFAULT_DATABASE,
     DEFAULT_TIMES,
     EXPIRED,
     Reply,
@@ -78,7 +79,9 @@ def idempotency_key_of(request: Request, user: int) -> IdempotencyKey | None:
         raise BadRequest(f"{error}; nothing happened") from error
     statements = [(each.sql, each.params, each.expect_rows) for each in request.statements if not each.is_internal]
     times = [each.times for each in request.statements if each.times != DEFAULT_TIMES]  # older versions have none
-    content = _encoder.encode((statements, request.read_only, *times))
+    databases = [each.context.database for each in request.statements if each.context.database != DEFAULT_DATABASE]
+    paths = [each.context.search_path for each in request.statements if each.context.search_path != ("public",)]
+    content = _encoder.encode((statements, request.read_only, *times, *databases, *paths))
     return IdempotencyKey(request.key.lower(), key, hashlib.blake2b(content, digest_size=16).digest())
 
 

@@ -93,6 +93,7 @@ class Executor:
         gathered, access = bound.gathered, self._access
         entries = [] if gathered is None else [(id, version) for _, id, version in gathered.entries]
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
+        reads.absent = bound.absent
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):
             await reads.check(access.set_constraints(*bound.constraints))

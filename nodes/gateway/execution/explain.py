@@ -23,7 +23,7 @@ def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
     for read_plan, batches, micros in reads.log or ():
         size = sum(len(batch.packed) for batch in batches)
         figures = f"rows={sum(batch.found for batch in batches)} bytes={size} time={micros / 1000:.3f} ms"
-        lines.append(f"Read {read_plan.table.name}, {read_plan.access_path} ({figures})")
+        lines.append(f"Read {read_plan.table.local_name}, {read_plan.access_path} ({figures})")
         for shard, fragments in read_plan.parts.items():
             count = sum(batch.found for batch in batches if batch.shard == shard)
             conditions = [_condition_text(each, read_plan.limit > 0) for each in fragments]

@@ -151,7 +151,8 @@ class InlineExecutor:
         if writes is None or len(writes.steps) != 1 or bound.expect_rows not in (-1, inline.count):
             return None
         parts = writes.steps[0]
-        next(iter(parts.values())).append(plan_check([(id, version) for _, id, version in self._gathered.entries]))
+        entries = [(id, version) for _, id, version in self._gathered.entries]
+        next(iter(parts.values())).append(plan_check(entries, self._gathered.absent))
         found = SingleRound(bound, parts, writes)
         checks = sorted(writes.checks, key=lambda check: check.timing == DEFERRED)
         return found if all(found.add_check(each) for each in checks) else None

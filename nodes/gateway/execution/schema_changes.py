@@ -22,6 +22,7 @@ from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
 from nodes.gateway.execution.sequences import SequenceSource, stored_state
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
+from nodes.gateway.execution.template_copy import TemplateCopier
 from nodes.postgres.ddl import BackfillPage, PlanDdl
 from nodes.postgres.evaluation import GatherResult
 from nodes.sql.ddl.passes import TablePass
@@ -34,7 +35,7 @@ from nodes.sql.plan import IndexedTable
 from nodes.sql.prepare import RESERVED_PREFIX, check_reserved_table, may_be_stale
 from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
 from nodes.sql.sequences import initial
-from txstore.errors import StoreError, TooLarge
+from txstore.errors import NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import SYSTEM_PREFIX
 
@@ -57,11 +58,14 @@ class SchemaChanger:
         self._request = DdlRequest(texts, host.shards, now_us, self.job_id, times=first.times, session=first.session)
         self._request.context = first.context
         self._request.is_restore = first.is_restore
+        if any(each.context != first.context for each in statements):
+            raise NotSupported("schema changes for several databases in one request: use an interactive transaction")
         self._lock_timeout_ms = first.lock_timeout_ms
         self._sequences: SequenceSource = gateway.sequences
         self.rows_read = 0
         self.internal_txn = b""  # the newest one
         self._has_staged = False
+        self._copied: list[tuple[int, int]] = []
         self._begun: set[int] = set()  # the tables that backfills have begun to write
         self._done: list[TablePass] = []
 
@@ -110,6 +114,10 @@ class SchemaChanger:
     async def _apply(self, commit: CatalogCommit, access: LockingAccess) -> None:
         await _apply_ddl(commit, self._deadline, access)
 
+    def on_committed(self, change: DdlPlan) -> None:
+        self._has_staged = change.needs_clean_up
+        self.clean_up()
+
     def clean_up(self) -> None:
         """Drops the staged entries of an attempt that did not commit, in the background."""
         if self._has_staged:
@@ -125,6 +133,9 @@ class SchemaChanger:
 
     async def _read_rows(self, change: DdlPlan, access: LockingAccess) -> bool:
         """Runs the backfills, and locks the sequences that get new limits. Returns whether it must be planned again."""
+        if change.copies and change.copies != self._copied:
+            await TemplateCopier(self._gateway, self._user, self._deadline, self._run_internal_txn).run(change.copies)
+            self._copied = change.copies
         if await self._run_backfills(change, access):
             return True
         planned = dict(self._request.last_values)
@@ -299,7 +310,10 @@ async def _drop_staged(gateway: Services, job_id: str) -> None:
         await gateway.statements.refresh_catalog(deadline)
         change: DdlPlan = await gateway.statements.compute(PlanDdl(request), 0, deadline)
         with suppress(StalePlan):
-            return await run_internal_txn(gateway, 0, deadline, partial(_apply_ddl, change.commit, deadline))
+            await run_internal_txn(gateway, 0, deadline, partial(_apply_ddl, change.commit, deadline))
+            if not change.needs_clean_up:
+                return
+            deadline = gateway.host.now + CLEAN_UP_TICKS
 
 
 async def _apply_ddl(commit: CatalogCommit, deadline: int, access: LockingAccess) -> None:

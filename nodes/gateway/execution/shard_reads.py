@@ -111,6 +111,7 @@ class ShardReads:
         self.statements, self.access, self.user, self.deadline = statements, access, user, deadline
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.row_count = 0
+        self.absent: tuple[str, ...] = ()  # is checked with the entries; see `Fragment`
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
         self._unvalidated = self._entries = tuple([each for each in entries if each[0] != CATALOG_TABLE])
@@ -135,7 +136,7 @@ class ShardReads:
                     self.touched[each.tables[0][0], shard] = each
         if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "s1")
-            check = plan_check(self._unvalidated)
+            check = plan_check(self._unvalidated, self.absent)
             parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
             found = {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
             return {**found, shard: found[shard][1:]}
@@ -277,12 +278,12 @@ class IndexUnusable(Exception):
     """An index finds too many rows, or is younger than the snapshot."""
 
 
-def plan_check(entries: Sequence[tuple[int, int]]) -> Fragment:
+def plan_check(entries: Sequence[tuple[int, int]], absent: tuple[str, ...] = ()) -> Fragment:
     """Returns a fragment that a shard refuses unless the entries with these ids have these versions."""
     locks = [Lock(id, b"", "IS") for id, _ in entries]
-    return Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries))
+    return Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries), absent=absent)
 
 
 def too_many_rows(tables: list[TableDef]) -> TooLarge:
-    names = ", ".join(dict.fromkeys(table.name for table in tables))
+    names = ", ".join(dict.fromkeys(table.local_name for table in tables))
     return overflow(f"this step needs too many rows of {names} at once; nothing happened. Split the statement")

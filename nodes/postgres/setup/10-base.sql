@@ -48,6 +48,11 @@ CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTA
 CREATE FUNCTION pg_catalog.txstore_is_custom(name text) RETURNS bool IMMUTABLE LANGUAGE sql
     RETURN name ~* '^(?!(txstore|plpgsql|auto_explain)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+$';
 
+-- Lists the store's databases, each with its columns of pg_database and a few more (databases.py).
+CREATE TABLE pg_catalog.txstore_databases (facts jsonb, number int8);
+ALTER TABLE pg_catalog.txstore_databases OWNER TO txstore;
+GRANT SELECT ON pg_catalog.txstore_databases TO PUBLIC;
+
 -- The client's session comes with each statement. It is NULL while PostgreSQL plans, and while rows are filled in.
 CREATE FUNCTION pg_catalog.txstore_session() RETURNS json STABLE LANGUAGE sql
     RETURN nullif(current_setting('txstore.session', true), '')::json;
@@ -66,7 +71,8 @@ CREATE FUNCTION pg_catalog.txstore_role() RETURNS name STABLE LANGUAGE sql
     RETURN coalesce('txstore_' || (txstore_session() ->> 'role'), 'txstore')::name;
 
 DO $$ DECLARE name text; each record; arguments text[]; BEGIN
-    CALL txstore_replace('current_database()', $b$RETURN 'txstore'$b$);
+    CALL txstore_replace('current_database()',
+        $b$RETURN (SELECT facts ->> 'datname' FROM txstore_databases WHERE (facts -> 'is_current')::bool)$b$);
     CALL txstore_replace('pg_backend_pid()', $b$RETURN txstore_fact('pid', 'pg_backend_pid')$b$);
     CALL txstore_replace('pg_client_encoding()', $b$RETURN current_setting('client_encoding')$b$);
     FOREACH name IN ARRAY '{current_user, session_user, getpgusername}'::text[] LOOP
@@ -101,13 +107,6 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
                 WHEN own ~ '^\d+ *.B$' AND s.unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
                 ELSE coalesce(own, s.setting) END)) AS shown
         WHERE own IS NOT NULL OR txstore_shares_setting(s.name)$b$);
-    CALL txstore_replace('current_schemas(bool)', $b$
-        DECLARE path text := txstore_session() -> 'settings' ->> 'search_path'; BEGIN
-            IF path IS NULL THEN RETURN txstore_real_current_schemas($1); END IF;
-            RETURN ARRAY(SELECT s FROM unnest('{pg_catalog, public}'::name[]) AS s
-                WHERE strpos(path, s) > 0 OR $1 AND s = 'pg_catalog' ORDER BY strpos(path, s));
-        END$b$);
-    CALL txstore_replace('"current_schema"()', 'RETURN (current_schemas(false))[1]');
     -- Every writer has the rights of the owner, and so sees its own name.
     CALL txstore_replace('pg_get_userbyid(oid)', $b$RETURN coalesce(CASE
         WHEN replace(txstore_real_pg_get_userbyid($1), '_writer', '') = replace(txstore_role(), '_writer', '')
@@ -120,7 +119,9 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
             WHEN type = 'name'::regtype
                 THEN $b$CASE $%1$s WHEN txstore_session() ->> 'user' THEN txstore_role() ELSE $%1$s END$b$
             WHEN type = 'text'::regtype AND each.proname ~ 'database'
-                THEN $b$coalesce(nullif($%s, 'txstore'), txstore_real_current_database()::text)$b$
+                THEN $b$coalesce((SELECT txstore_real_current_database()::text FROM pg_database WHERE datname = $%1$s), $%1$s)$b$
+            WHEN type = 'oid'::regtype AND each.proname ~ 'database' AND n = each.pronargs - 1
+                THEN $b$(SELECT txstore_real_current_database()::text FROM pg_database WHERE oid = $%s)$b$
             ELSE '$%s' END, n) FROM unnest(each.proargtypes) WITH ORDINALITY AS a (type, n));
         CALL txstore_replace(each.oid, format('RETURN txstore_real_%s(%s%s)', each.proname,
             CASE WHEN each.is_own THEN 'txstore_role(), ' END, array_to_string(arguments, ', ')));
@@ -130,10 +131,11 @@ CREATE FUNCTION pg_catalog."user"() RETURNS name STABLE LANGUAGE sql RETURN "cur
 CREATE FUNCTION pg_catalog."current_role"() RETURNS name STABLE LANGUAGE sql RETURN "current_user"();
 CREATE FUNCTION pg_catalog."current_catalog"() RETURNS name STABLE LANGUAGE sql RETURN current_database();
 
--- The catalogs show one database and the client's user, and the system's views use the new functions.
+-- The catalogs show the store's databases and the client's user, and the system's views use the new functions.
 ALTER TABLE pg_database RENAME TO txstore_real_pg_database;
 CREATE VIEW pg_catalog.pg_database AS SELECT shown.*, d.tableoid
-    FROM txstore_real_pg_database AS d, json_populate_record(d, '{"datname": "txstore"}') AS shown
+    FROM txstore_real_pg_database AS d, txstore_databases, jsonb_populate_record(d, facts || jsonb_build_object(
+        'datdba', coalesce(to_regrole(quote_ident(facts ->> 'owner'))::oid, d.datdba), 'datacl', NULL)) AS shown
     WHERE d.datname = txstore_real_current_database();
 GRANT SELECT ON pg_catalog.pg_database TO PUBLIC;
 CREATE VIEW pg_catalog.txstore_roles AS SELECT * FROM pg_authid WHERE rolname !~ '^txstore_'
@@ -235,10 +237,11 @@ ALTER TABLE pg_catalog.txstore_cached OWNER TO txstore;
 -- Every routine with SECURITY DEFINER fixes its search path, because a user's type could take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' AS $$ BEGIN
-    PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
-        WHERE datname = current_database() AND pid <> txstore_real_pg_backend_pid() AND usename = 'txstore';
+    PERFORM pg_terminate_backend(pid) FROM pg_stat_get_activity(NULL) JOIN txstore_real_pg_database AS d ON d.oid = datid
+        WHERE datname = txstore_real_current_database() AND pid <> txstore_real_pg_backend_pid()
+            AND usesysid = 'txstore'::regrole;
     PERFORM txstore_real_pg_advisory_lock(0);
-    IF NOT has_database_privilege('txstore', current_database(), 'CREATE') THEN
+    IF NOT has_database_privilege('txstore', txstore_real_current_database(), 'CREATE') THEN
         EXECUTE format('GRANT CREATE ON DATABASE %1$I TO txstore; REVOKE TEMPORARY ON DATABASE %1$I FROM PUBLIC',
             txstore_real_current_database());
     END IF;
@@ -277,7 +280,8 @@ END $$;
 -- Gives a new type the object id `id`, and its array the next one. Nothing uses them yet.
 CREATE PROCEDURE pg_catalog.txstore_renumber(target regtype, id int8) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
-DECLARE types oid := 'pg_type'::regclass; here oid := (SELECT oid FROM pg_database WHERE datname = current_database());
+DECLARE types oid := 'pg_type'::regclass;
+    here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database());
     was oid; becomes oid; BEGIN
     FOR was, becomes IN VALUES (target::oid, id), ((SELECT typarray FROM pg_type WHERE oid = target), id + 1) LOOP
         UPDATE pg_type SET oid = becomes WHERE oid = was;

@@ -144,14 +144,6 @@ class MappedTable(msgspec.Struct):
         return scope
 
 
-def name_in_catalog(kind: str, schema_name: str, short_name: str) -> str:
-    if kind in (*schema.IMPLICIT_KINDS, schema.COLLATION):  # each has a name space of its own
-        return f"{short_name} ({kind})" if kind == schema.EXTENSION else f"{schema_name}.{short_name} ({kind})"
-    if kind == schema.SCHEMA:
-        return f"{short_name}."
-    return short_name if schema_name == "public" else f"{schema_name}.{short_name}"
-
-
 def entry(obj: PgObject, detail: Any = None) -> schema.TableDef:
     return schema.TableDef(
         0, obj.name, 0, 1, PLACEHOLDER_COLUMNS, (0,), (0,), (), obj.kind, obj.short_name,

@@ -22,12 +22,14 @@ from msgspec.structs import replace
 from nodes.sql import keys
 from nodes.sql.binding import placeholders
 from nodes.sql.catalog import Catalog
+from nodes.sql.databases import database_def
 from nodes.sql.ddl.diff import DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.schema import (
     CATALOG_TABLE,
+    DATABASE,
     NO_LAYER,
     SEQUENCE,
     SYSTEM_TABLE,
@@ -43,12 +45,14 @@ from nodes.sql.schema import (
 )
 from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, NotSupported, TooLarge
+from txstore.protocol.namespaces import marker_name, namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, StatementContext, TimeSettings
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_DEFINITION_BYTES = 256 << 10
 """Every node keeps all entries in memory, and SQLite rereads a shard's whole schema after each change."""
 MAX_CHANGE_BYTES = 1 << 20  # every shard applies a change in one turn of its event loop
+BATCH_ENTRIES = 300  # of a change that copies or drops a part of a database
 THIS_VERSION = -1  # as `complete_at`, this stands for the version of the change
 _CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", "X")]
 
@@ -98,13 +102,25 @@ def commit_of(
 
 def _locks(catalog: Catalog, change: Change) -> list[Lock]:
     needed = {each.id for entry in change.put for each in catalog.dependencies(entry)} - {CATALOG_TABLE, *change.ids}
-    names = [each.name for each in change.put if not each.job_id and catalog.table(each.name) is None]
+    named = [each for each in change.put if not each.job_id or each.kind == DATABASE]
+    names = [each.name for each in named if catalog.table(each.name) is None]
     return [
         *[Lock(id, b"", "X") for id in sorted(set(change.ids))],
         *[Lock(id, b"", "IS") for id in sorted(needed)],
         *([Lock(CATALOG_TABLE, b"", "IX")] if names else []),  # the locks of very many names are escalated
         *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), "X") for name in names],
+        *([_namespace_lock(catalog.namespace, "S")] if names else []),
     ]
+
+
+def _namespace_lock(namespace: str, mode: str) -> Lock:
+    """A change that adds a name has S. One that must have seen all entries of the database has X."""
+    return Lock(CATALOG_TABLE, keys.encode([TEXT], [namespace]), mode)
+
+
+def _lock_namespace(commit: CatalogCommit, namespace: str) -> None:
+    if commit.broadcast is not None:
+        commit.broadcast.locks += [Lock(CATALOG_TABLE, b"", "IX"), _namespace_lock(namespace, "X")]
 
 
 def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]) -> list[Fragment]:
@@ -114,7 +130,7 @@ def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]
 
 
 def _tables(entries: Sequence[TableDef]) -> list[TableDef]:
-    return [entry for entry in entries if entry.kind == TABLE and not entry.job_id]
+    return [entry for entry in entries if entry.kind == TABLE and not entry.job_id and not namespace_of(entry.name)]
 
 
 def _delete_catalog_row(table: TableDef) -> Fragment:
@@ -166,6 +182,8 @@ class DdlPlan(msgspec.Struct, array_like=True):
     passes: list[TablePass] = []
     unread_sequences: list[TableDef] = []
     narrowed_sequences: list[TableDef] = []
+    copies: list[tuple[int, int]] = []  # the ids of a template's entries, and of those that get their rows first
+    needs_clean_up: bool = False  # the request has staged entries even after the commit
 
 
 def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames) -> DdlPlan:
@@ -202,7 +220,23 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
 def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:
     """Plans to drop the staged entries of a request."""
     staged = _staged_by(request, entries)
+    if staged and staged[0].kind == DATABASE:
+        return _plan_purge(request, entries, staged[0])
     return DdlPlan(commit_of(request, entries, _tables_of(entries, staged), staged), [])
+
+
+def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlPlan:
+    """Plans to drop a batch of the entries in a marker's namespace. The marker goes with the last one."""
+    namespace = database_def(marker).namespace
+    contents = [each for each in entries.by_name.values() if namespace_of(each.name) == namespace]
+    contents.sort(key=lambda each: not each.job_id)  # the clean-up of a staged entry would need its table
+    if has_more := len(contents) > BATCH_ENTRIES:
+        commit = commit_of(request, entries, [replace(marker, script="")], contents[:BATCH_ENTRIES])
+    else:
+        markers = [entries.by_name[marker_name(namespace, at)] for at in range(database_def(marker).renames + 1)]
+        commit = commit_of(request, entries, [], contents + markers)
+    _lock_namespace(commit, namespace)
+    return DdlPlan(commit, [], needs_clean_up=has_more)
 
 
 def has_expired(job_id: str, now_us: int) -> bool:

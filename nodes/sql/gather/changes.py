@@ -120,7 +120,7 @@ def with_same_keys(context: ReadContext, table: TableDef, entries: TableDelta) -
     """Returns the read of the rows that have the unique keys of an index's new entries."""
     index = entries.table
     return ReadPlan(
-        context, table, reads.by_keys(context, index, _unique_keys(entries)), f"by index {index.name}", index
+        context, table, reads.by_keys(context, index, _unique_keys(entries)), f"by index {index.local_name}", index
     )
 
 

@@ -140,7 +140,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         )
 
     def _detail(self, table: TableDef) -> dict[str, str]:
-        return {"table": table.name, "constraint": self.constraint.short_name}
+        return {"table": table.local_name, "constraint": self.constraint.short_name}
 
     def with_keys(self, keys: Tuples) -> list[ConstraintCheck]:
         """Returns checks like this one that cover the keys together."""

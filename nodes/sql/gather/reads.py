@@ -137,7 +137,7 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
     if context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
     entries, index_filter = _entries(index, table, row_filter)
-    parts, access_path = read(context, index, entries, index_filter), f"by index {index.name}"
+    parts, access_path = read(context, index, entries, index_filter), f"by index {index.local_name}"
     sort = list(index_filter.order)
     return ReadPlan(
         context,

@@ -12,7 +12,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.sql.binding import MAX_LOCKED_KEYS
-from nodes.sql.gather import indexes, reads, rows
+from nodes.sql.gather import changes, indexes, reads, rows
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, RowFilter
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import EqualityFilter, IndexedTable, Scan, ShardSql, SortKey
@@ -190,3 +190,21 @@ def sort_key(table: TableDef, order: SortKey, compared: Value) -> bytes:
     """Returns bytes that sort like a comparable value. The caller reverses a descending order."""
     is_least = compared is None and order.nulls_first != order.is_descending
     return b"" if is_least else indexes.encode(table.columns[order.column].type, compared)
+
+
+class InsertRows(msgspec.Struct, array_like=True, tag="insert rows"):
+    """Returns the encoded steps that add stored rows to a table or an index with the same columns."""
+
+    result_type: ClassVar[Any] = list[msgspec.Raw]
+
+    context: ReadContext
+    table: TableDef
+    packed: PackedRows
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.packed))
+
+    def run(self, _: object = None) -> list[msgspec.Raw]:
+        added = changes.TableDelta(self.table, added=rows.unpack(self.table, self.packed))
+        return [msgspec.Raw(msgspec.msgpack.encode(step)) for step in changes.steps(self.context, [added])]

@@ -254,6 +254,7 @@ class RowUpdate:
         self._context = context
         self._plan = gathered.plan
         self._update = inline
+        self._absent = gathered.absent
         self._stored = gathered.plan.tables[gathered.plan.written[0]]
         self._values = _parameters(gathered)
         _check_folded(inline.folded, self._values)
@@ -300,4 +301,5 @@ class RowUpdate:
             writes,
             point=True,
             condition=(start, start + len(where.current)),
+            absent=self._absent,
         )

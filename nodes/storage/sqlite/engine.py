@@ -115,6 +115,12 @@ class SqliteEngine(SqliteStore):
     def lifetimes(self) -> list[TableLifetime]:
         return self._tables.lifetimes()
 
+    def knows_name(self, name: str) -> bool:
+        return name in self._tables.bearers
+
+    def had_name(self, name: str, ts: int) -> bool:
+        return self._tables.had_name(name, ts)
+
     def defined_at(self, table: int) -> int:
         return self._tables.defined_at(table)
 

@@ -25,6 +25,7 @@ from txstore.errors import (
     TooLarge,
 )
 from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.namespaces import local_name
 
 # SQL that a client sent can raise these: SQLite's errors, our functions' StoreErrors, and values that do not bind.
 STATEMENT_ERRORS = (apsw.Error, StoreError, ValueError, TypeError, OverflowError)
@@ -122,7 +123,7 @@ def _constraint(error: apsw.ConstraintError, layouts: Mapping[str, Layout]) -> S
         name = table.key_name or _primary_key_name(table.name)
         return _violation(table, "23505", f'duplicate key value violates unique constraint "{name}"', constraint=name)
     if message.startswith("NOT NULL"):
-        message = f'null value in column "{column}" of relation "{table.name}" violates not-null constraint'
+        message = f'null value in column "{column}" of relation "{table.local_name}" violates not-null constraint'
         return _violation(table, "23502", message, column=column)
     if message.startswith("CHECK"):
         return _check(layout, target)
@@ -133,7 +134,7 @@ def _check(layout: Layout, physical: str) -> StoreError:
     kind, name = layout.constraints[physical]
     table = layout.table
     if kind == CHECK:
-        message = f'new row for relation "{table.name}" violates check constraint "{name}"'
+        message = f'new row for relation "{table.local_name}" violates check constraint "{name}"'
         return _violation(table, "23514", message, constraint=name)
     if kind in (BOOL, REAL):
         return _wrong_type(table, name, "INTEGER")
@@ -154,7 +155,7 @@ def _violation(table: TableDef, sqlstate: str, message: str, **detail: str) -> C
     return ConstraintViolation(
         message,
         sqlstate=sqlstate,
-        detail={"table": (table.depends_on[0] if table.kind == INDEX else table.name), **detail},
+        detail={"table": local_name(table.depends_on[0] if table.kind == INDEX else table.name), **detail},
     )
 
 

@@ -89,6 +89,8 @@ class SqliteTables:
         self.layouts: dict[int, Layout] = {}
         self.by_name: dict[str, Layout] = {}
         self.named: dict[str, TableDef] = {}
+        self.bearers: dict[str, set[int]] = {}  # the ids of the entries that may have had each name
+        self._former_names: dict[int, set[str]] = {}  # the same by id
         self._dropped: dict[int, None] = {}
         self._pruned_at: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
         self._undo: dict[int, _Table | None] = {}  # the old state of the tables that this local transaction changed
@@ -105,6 +107,9 @@ class SqliteTables:
             self._cache(table, _Table(layout_of(definition), tuple(versions[table]), dropped, bool(is_materialized)))
             if is_materialized:
                 self._pruned_at[table] = -1
+        if _has_replaced(self._connection):
+            for table, definition in execute("SELECT table_id, definition FROM engine_replaced"):
+                self._note_name(table, msgspec.msgpack.decode(definition, type=TableDef).name)
         ((self.version,),) = execute("SELECT version FROM engine_catalog")
         self._committed_version = self.version
 
@@ -113,6 +118,7 @@ class SqliteTables:
         before, is_live = self._tables.get(table), cached is not None and not cached.dropped
         if cached is not None:
             self._tables[table] = cached
+            self._note_name(table, cached.layout.table.name)
             self.by_name[cached.layout.table.physical] = cached.layout
         elif before is not None:
             del self._tables[table], self.by_name[before.layout.table.physical]
@@ -130,6 +136,16 @@ class SqliteTables:
         else:
             self._dropped.pop(table, None)
 
+    def _note_name(self, table: int, name: str) -> None:
+        self.bearers.setdefault(name, set()).add(table)
+        self._former_names.setdefault(table, set()).add(name)
+
+    def _forget_names(self, table: int) -> None:
+        for name in self._former_names.pop(table, set()):
+            self.bearers[name].discard(table)
+            if not self.bearers[name]:
+                del self.bearers[name]
+
     def _change(self, table: int, cached: _Table | None) -> None:
         self._undo.setdefault(table, self._tables.get(table))
         self._cache(table, cached)
@@ -144,6 +160,9 @@ class SqliteTables:
 
     def commit(self) -> None:
         """Keeps the cached changes after a commit."""
+        for table in self._undo:
+            if table not in self._tables:
+                self._forget_names(table)
         self._committed_version = self.version
         self._undo.clear()
         self._pruned_at_before.clear()
@@ -173,6 +192,20 @@ class SqliteTables:
             message = f"table {cached.layout.table.name} was created at {cached.completed}, after the snapshot's {ts}"
             raise SnapshotTooOld(message)
         return version >= existing[-1] and not 0 < cached.dropped <= ts
+
+    def had_name(self, name: str, ts: int) -> bool:
+        return any(self._name_at(table, ts) == name for table in self.bearers.get(name, set()))
+
+    def _name_at(self, table: int, ts: int) -> str:
+        """Returns "" if the entry did not exist."""
+        cached = self._tables.get(table)
+        if cached is None or cached.versions[0][1] > ts or 0 < cached.dropped <= ts:
+            return ""
+        if cached.versions[-1][1] <= ts:
+            return cached.layout.table.name
+        version = max([version for version, since in cached.versions if since <= ts])
+        older = read_definition(self._connection, (table, version))
+        return "" if older is None else older.name
 
     def defined_at(self, table: int) -> int:
         cached = self._tables.get(table)

@@ -17,12 +17,14 @@ from django.conf import settings
 
 from txstore.client.aio import AsyncCluster
 from txstore.errors import StoreError, Unavailable
+from txstore.protocol.requests import DatabaseInfo
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
 from txstore.server.config.tls import ServerCertificate
 from txstore.server.pgwire import users
 from txstore.server.pgwire.activity import serve_admin
 from txstore.server.pgwire.admin_client import ADMIN_USER
+from txstore.server.pgwire.databases import Databases, apply_defaults
 from txstore.server.pgwire.errors import FatalError
 from txstore.server.pgwire.handler import ProtocolHandler
 from txstore.server.pgwire.notifications import NotificationHub
@@ -57,6 +59,7 @@ class PgwireServer:
         self._cluster: AsyncCluster | None = None
         self._has_cluster = False
         self._hub = NotificationHub(lambda: self._client(0))
+        self._databases = Databases(lambda: self._client(0), self._sessions.values())
 
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT, and then rolls back the open transactions."""
@@ -133,8 +136,9 @@ class PgwireServer:
                 await serve_admin(channel, self._sessions.values())
                 return
             await self._require_cluster()
+            database = await self._databases.find(parameters.get("database") or account.name)
         self._unauthenticated.pop(channel, None)
-        await self._run_session(channel, self._admit(account), startup.startup_settings(parameters))
+        await self._run_session(channel, self._admit(account), database, startup.startup_settings(parameters))
 
     async def _require_cluster(self) -> None:
         """Refuses sessions until the cluster has been bootstrapped."""
@@ -153,12 +157,17 @@ class PgwireServer:
             raise FatalError(f"the server already has {MAX_CONNECTIONS} connections", "53300")
         return user
 
-    async def _run_session(self, channel: FrontendChannel, user: UserState, options: dict[str, str]) -> None:
+    async def _run_session(
+        self, channel: FrontendChannel, user: UserState, database: DatabaseInfo, options: dict[str, str]
+    ) -> None:
         pid = 0
         while not pid or pid in user.sessions:
             pid = secrets.randbelow(2**31)
         key = pid.to_bytes(4, "big") + secrets.token_bytes(4)
-        session = SqlSession(user, pid, channel, lambda: self._client(user.account.id), self._hub)
+        session = SqlSession(
+            user, pid, channel, lambda: self._client(user.account.id), self._hub, self._databases, database
+        )
+        apply_defaults(session, database)
         for name, value in options.items():
             session.settings.set_initial(name, value)
         channel.send(messages.framed(b"K", key))

@@ -11,10 +11,11 @@ from txstore.errors import NotSupported, StoreError, TooManyRequests
 from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, TRANSACTION_ENDS
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import FIRST_TYPE_ID, Column, Result
+from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result
 from txstore.server.pgwire import commands, notifications, session_functions, session_views
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand
+from txstore.server.pgwire.databases import Databases
 from txstore.server.pgwire.errors import FatalError, sql_error
 from txstore.server.pgwire.notifications import NOTIFY, NotificationHub
 from txstore.server.pgwire.portals import Portal, PreparedStatement
@@ -30,7 +31,6 @@ from txstore.server.pgwire.users import MAX_INLINE_BYTES, MeteredDict, UserState
 from txstore.server.pgwire.wire import messages, types
 from txstore.server.pgwire.wire.binary import BinaryCodecs
 from txstore.server.pgwire.wire.channel import FrontendChannel
-from txstore.server.pgwire.wire.startup import DATABASE
 
 # A longer message ends the connection, so a row that is too big must fit.
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
@@ -50,10 +50,13 @@ class SqlSession:
         channel: FrontendChannel,
         client: Callable[[], AsyncCluster],
         hub: NotificationHub,
+        databases: Databases,
+        database: DatabaseInfo,
     ) -> None:
         self.user, self.pid, self.channel = user, pid, channel
         channel.time_slicer = user.time_slicer
-        self.settings = SessionSettings(user.account.name, pid)
+        self.settings = SessionSettings(user.account.name, pid, database)
+        self._databases = databases
         locks = advisory_locks.AdvisoryLocks(user, self.settings, client, self._on_lock_lost)
         self.transactions = TransactionManager(user, self.settings, client, locks, self._warn, self._apply)
         self.timeouts = SessionTimeouts(self.settings, self.terminate)
@@ -146,6 +149,9 @@ class SqlSession:
         params = portal.params[: command.count]  # a client may declare more parameters than the text has
         if calls := session_functions.parse_calls(command, params, self.pid):
             rows = await _call_functions(self, calls)
+        elif command.kind == DDL and command.tag.endswith(" DATABASE"):
+            in_store = partial(self.transactions.run, command, params, portal.is_autocommit)
+            rows = await self._databases.run(self, command.sql, in_store)
         else:
             if session_views.is_queried(command):
                 fill = partial(session_views.rewrite, command, params, self.portals, self.statements)
@@ -330,7 +336,7 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
             await session.transactions.locks.release(is_xact=False)
             return ""
     name = session.user.account.name
-    server_values = {"current_user": name, "session_user": name, "current_database": DATABASE}
+    server_values = {"current_user": name, "session_user": name, "current_database": session.settings.context.database}
     return str(session.pid) if function == "pg_backend_pid" else server_values.get(function)
 
 

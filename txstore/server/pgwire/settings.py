@@ -10,7 +10,8 @@ from functools import lru_cache
 from txstore.client import arguments
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import zones
-from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, StatementContext, TimeSettings
+from txstore.protocol.database_commands import schemas_in
+from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, DatabaseInfo, StatementContext, TimeSettings
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import encodings
 from txstore.version import VERSION
@@ -19,6 +20,7 @@ MAX_DURATION_MS = 2**31 - 1
 OUTCOME_MARGIN_MS = 2_000  # after its timeout, a statement has at least this long to learn whether it has happened
 MAX_CHARACTERS = 200
 MAX_CUSTOM_CHARACTERS = 32_000  # of the names and values of all settings such as app.tenant
+MAX_PATH_CHARACTERS = 2_000
 AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
 LAST_TRANSACTION = "txstore.last_transaction"
 SHARD = "txstore.shard"
@@ -110,9 +112,13 @@ def _one_of(values: tuple[str, ...]) -> Validator:
 
 
 def _search_path(text: str) -> str:
-    if not {each.strip(' "') for each in text.split(",")} <= {"", "$user", "public", "pg_catalog"}:
-        raise NotSupported(f"the value {text!r}: name other schemas than public in each statement")
+    schemas_in(text)
     return text
+
+
+@lru_cache(maxsize=1_000)
+def _schemas(search_path: str, user: str) -> tuple[str, ...]:
+    return tuple(dict.fromkeys([user if each == "$user" else each for each in schemas_in(search_path)]))
 
 
 _FIXED = {
@@ -154,6 +160,8 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
 }
 _DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
 
+_DEFAULT_DATABASE = DatabaseInfo()
+
 SavedSettings = tuple[dict[str, str], dict[str, str]]
 
 
@@ -164,8 +172,9 @@ class SessionSettings:
     `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
     each of its requests, such as a batch of COPY. The nodes get the longer `timeout_ms`, because they give up early."""
 
-    def __init__(self, user: str, pid: int) -> None:
+    def __init__(self, user: str, pid: int, database: DatabaseInfo = _DEFAULT_DATABASE) -> None:
         self._pid = pid
+        self._database = database
         self.server_values = {"session_authorization": user, LAST_TRANSACTION: ""}
         self._initial: dict[str, str] = {}
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
@@ -182,7 +191,9 @@ class SessionSettings:
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
         self.context = StatementContext(
             checks_bodies=self["check_function_bodies"].lower() not in ("off", "false", "no", "0"),
-            search_path=("public",) if "public" in self["search_path"] else (),
+            database=self._database.name,
+            namespace=self._database.namespace,
+            search_path=_schemas(self["search_path"], self["session_authorization"]),
         )
         if new := self._values.keys() - self._defaults.keys():
             self._defaults = self._defaults | dict.fromkeys(new, "")
@@ -281,7 +292,7 @@ def validate(name: str, text: str, settings: SessionSettings) -> str:
             raise sql_error("55P02", f'parameter "{name}" cannot be changed')
         raise sql_error("42704", f'unrecognized configuration parameter "{name:.80}"', "See docs/how-to/connecting.md.")
     try:
-        if len(text) > MAX_CHARACTERS:
+        if len(text) > (MAX_PATH_CHARACTERS if name == "search_path" else MAX_CHARACTERS):
             raise ValueError(text)
         return _date_style(text, settings[name]) if name == "datestyle" else _SETTABLE[name][1](text)
     except (ValueError, KeyError):

@@ -550,6 +550,7 @@ class StatementRunner:
         """Evaluates a transaction that holds its planned locks. It then finishes, fails, or waits for more locks."""
         active.stop_waiting(self._host.now)
         stale = lock_planning.stale_version(self._state.engine, active)
+        stale = stale or lock_planning.stale_names(self._state, active)
         if stale is not None:
             refusal = Refused(active.txn, self._host.group, STALE, table=stale[0], version=stale[1])
             self._participant.fail_statement(active, refusal)

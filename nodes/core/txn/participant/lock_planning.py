@@ -94,6 +94,14 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
     return None
 
 
+def stale_names(state: ShardState, active: ActiveTxn) -> tuple[int, int] | None:
+    """Works like `stale_version`, for the names that the plan needs to be absent."""
+    for fragment in active.fragments:
+        if fragment.absent and state.may_have_any(fragment.absent, UNCOMMITTED - 1):
+            return CATALOG_TABLE, 0
+    return None
+
+
 def ddl_to_spill(fragments: Sequence[Fragment]) -> Change | None:
     ddl = fragments[0].ddl if fragments and fragments[0].spills_ddl else None
     return None if ddl is None else as_change(ddl)

@@ -236,7 +236,7 @@ class RowLocker:
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
         """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""
         winner, table = ids.to_text(blocker[0]), self._state.engine.table(blocker[1][0])
-        name = "" if table is None else table.name
+        name = "" if table is None else table.local_name
         hint = "The statement has changed nothing. Try again when that transaction has ended."
         detail = {"more": f'It waited for the transaction {winner} in relation "{name}".', "hint": hint}
         conflict = ConflictInfo(winner, name, [], active.lock_timeout_ms, NOT_AVAILABLE, hint)
@@ -245,7 +245,7 @@ class RowLocker:
     def _not_available(self, active: ActiveTxn, fragment: Fragment, required: LockList) -> ErrorInfo:
         ((table_id, _),) = fragment.tables
         table = self._state.engine.table(table_id)
-        name = "" if table is None else table.name
+        name = "" if table is None else table.local_name
         holders = [txn for txn in self._locks.conflicting(required) if txn != active.txn]
         winner = ids.to_text(holders[0]) if holders else ""
         conflict = ConflictInfo(winner, name, [], 0, NOT_AVAILABLE, HELP)

@@ -304,6 +304,8 @@ class LocalReader:
         """Returns the version (0: missing) of a table that does not fit the plan, or None. Raises SnapshotTooOld."""
         engine = self.state.engine
         for fragment in fragments:
+            if fragment.absent and self.state.may_have_any(fragment.absent, ts):
+                return 0
             for table, version in (*fragment.tables, *fragment.dependencies):
                 is_valid = engine.check_version(table, version, ts)
                 if not is_valid:

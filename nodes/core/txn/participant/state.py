@@ -21,7 +21,7 @@ import msgspec
 
 from nodes.core.engine import Engine, Evaluation, SpillInfo, StoreBlocked, Watermarks
 from nodes.core.entry import Entry
-from nodes.core.locks import CONFLICT, IX, Resource, S
+from nodes.core.locks import CONFLICT, IX, Resource, S, X
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, decode_members
 from nodes.core.txn.entries import (
     AbortTxn,
@@ -42,7 +42,8 @@ from nodes.core.txn.entries import (
 )
 from nodes.core.txn.id_filter import IdFilter
 from nodes.core.txn.participant.watches import Watches
-from nodes.sql.schema import Ddl, Fragment, Image, as_change
+from nodes.sql import keys
+from nodes.sql.schema import CATALOG_TABLE, TEXT, Ddl, Fragment, Image, as_change
 from txstore.errors import ReplicaStopped
 from txstore.protocol import ids
 
@@ -131,6 +132,19 @@ class ShardState:
         """Flushes if the fragments might read unwritten changes."""
         if self._write_buffer.overlaps(fragments):
             self.flush()
+
+    def may_have_any(self, names: tuple[str, ...], ts: int) -> bool:
+        """Returns whether an entry has one of the names at `ts`. A prepared schema change counts, because its client
+        may have heard of its commit. This needs no lock, so a statement and a CREATE never wait for each other."""
+        for name in names:
+            is_known = self.engine.knows_name(name)
+            if is_known and self.engine.had_name(name, ts):
+                return True
+            for each in self.prepared.values():
+                is_ddl = each.ddl is not None or (is_known and each.txn in self.spilled)
+                if is_ddl and each.min_commit_ts < ts and _locks_name(each, name):
+                    return True
+        return False
 
     def spills_of(self, txn: bytes) -> int:
         """Returns how many spills of the transaction are applied, and neither committed nor undone."""
@@ -401,3 +415,8 @@ def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts:
         engine.define(ddl, commit_ts)
     if images:
         engine.install(images, commit_ts)
+
+
+def _locks_name(prepared: PrepareTxn, name: str) -> bool:
+    """A schema change locks its new names, or else all (nodes/sql/ddl/planner.py)."""
+    return any((CATALOG_TABLE, key, X) in prepared.locks for key in (keys.encode([TEXT], [name]), b""))

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY, WRITE
+from txstore.protocol.database_commands import setting_text
 from txstore.protocol.requests import Column
 from txstore.server.pgwire import commands
 from txstore.server.pgwire import settings as guc
@@ -157,7 +158,7 @@ async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         if "." not in name or name.startswith("txstore."):
             await session.show(name)  # raises an error if PostgreSQL does not know it either
         raise NotSupported(f'changing the setting "{name}": docs/how-to/connecting.md lists those that a session has')
-    session.set(name, ", ".join(values) if values else None, is_local)
+    session.set(name, setting_text(name, values) if values else None, is_local)
     return ResultSet("SET")
 
 

@@ -18,7 +18,7 @@ _ID = re.compile(r"\b[0-9]{5,10}\b")  # the ids of users' objects begin at 16384
 
 def checksum(statement: Statement) -> Statement:
     """Returns the query for the checksum of the ids in the statement's database."""
-    return Statement(_CHECKSUM, as_text=True, session=statement.session)
+    return Statement(_CHECKSUM, as_text=True, session=statement.session, context=statement.context)
 
 
 def are_used(statement: Statement, columns: Sequence[Column]) -> bool:

@@ -317,7 +317,7 @@ class TransactionManager:
         if not (block := self.current_block()).is_read_only:
             raise sql_error("25000", "only a read-only transaction has a snapshot", "Use BEGIN READ ONLY.")
         if not block.snapshot:
-            await self._run_one_shot(block, _ANY_READ, self._statement(_ANY_READ, ()))
+            await self._run_one_shot(block, _ANY_READ, Statement(_ANY_READ.sql))
         return block.snapshot
 
     async def run_batch(self, commands: Sequence[SqlCommand]) -> list[ResultSet]:

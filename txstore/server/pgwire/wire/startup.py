@@ -20,7 +20,6 @@ from txstore.server.pgwire.wire import messages
 from txstore.server.pgwire.wire.channel import FrontendChannel
 from txstore.server.pgwire.wire.messages import MessageReader
 
-DATABASE = "txstore"
 MAX_STARTUP_BYTES = 10_000  # of a message before the log-in
 MAX_PROXY_BYTES = 107
 # There is no limit for a name alone, because anybody could then lock an application out.
@@ -97,8 +96,6 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
         hint = "A password from before txstore 0.3 works here once its user has logged in to the admin, or changed it."
         raise FatalError(f'password authentication failed for user "{name}"', "28P01", hint)
     channel.send(messages.authentication(_FINAL, proof) + messages.authentication(_OK))
-    if (database := parameters.get("database") or name) != DATABASE:
-        raise FatalError(f'database "{database:.80}" does not exist', "3D000", f'The only database is "{DATABASE}".')
     if not account.may_read:
         message = f'the user "{name}" may not read the store'
         raise FatalError(message, "28000", "That requires the group readers or writers.")

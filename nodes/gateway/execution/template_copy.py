@@ -1,0 +1,100 @@
+"""Copies the rows and the sequences of a template to a database that is being created (nodes/sql/ddl/databases.py).
+
+Rows and index entries are copied as they are stored, so PostgreSQL sees none of them.
+
+*Invariant*: all rows come from one snapshot, and the sequences are read after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.dispatch.reads import MULTI_ROUND
+from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
+from nodes.gateway.execution.multi_step import TxnBody
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import ShardReads, TableScan
+from nodes.sql import sequences
+from nodes.sql.ddl.databases import template_changed
+from nodes.sql.gather import reads
+from nodes.sql.gather.reads import ReadContext, RowFilter
+from nodes.sql.gather.steps import InsertRows, PlanRead
+from nodes.sql.plan import IndexedTable, Scan
+from nodes.sql.schema import INDEX, SEQUENCE, TableDef
+
+PROBED_TABLES = 50  # in one round
+PAGE_ROWS = 1_000  # on each shard
+TXN_STEPS, TXN_BYTES = 20, 256 << 10  # small tables share a transaction
+
+
+class TemplateCopier:
+    """`commit` runs work in a transaction of its own. `run` raises a StoreError."""
+
+    def __init__(
+        self, gateway: Services, user: int, deadline: int, commit: Callable[[TxnBody], Awaitable[None]]
+    ) -> None:
+        self._gateway, self._commit = gateway, commit
+        self._snapshot = SnapshotAccess(gateway.reads, user)
+        self._snapshot.mode = MULTI_ROUND
+        self._reads = ShardReads(gateway.statements, self._snapshot, user, deadline)
+        self._context = ReadContext(0, gateway.host.shards)
+        self._steps: list[msgspec.Raw] = []
+
+    async def run(self, copies: list[tuple[int, int]]) -> None:
+        """`copies` is as in `DdlPlan`."""
+        await self._gateway.statements.refresh_catalog(self._reads.deadline)
+        pairs = [(self._entry(source), self._entry(target)) for source, target in copies]
+        try:
+            filled = await self._with_rows([source for source, _ in pairs if source.kind != INDEX])
+            for source, target in pairs:
+                if (source.depends_on[0] if source.kind == INDEX else source.name) in filled:
+                    await (self._sequence(source, target) if source.kind == SEQUENCE else self._rows(source, target))
+            await self._flush()
+        except StalePlan:
+            raise template_changed() from None
+
+    def _entry(self, id: int) -> TableDef:
+        if (entry := self._gateway.catalog.table_of(id)) is None:
+            raise template_changed()
+        return entry
+
+    async def _with_rows(self, tables: list[TableDef]) -> set[str]:
+        found: set[str] = set()
+        for at in range(0, len(tables), PROBED_TABLES):
+            plans = [
+                reads.find(self._context, IndexedTable(each), RowFilter(limit=1, projection=each.primary_key))
+                for each in tables[at : at + PROBED_TABLES]
+            ]
+            fetched = await self._reads.fetch(plans)
+            found.update([plans[number].table.name for number in range(len(plans)) if fetched[number].packed])
+        return found
+
+    async def _rows(self, source: TableDef, target: TableDef) -> None:
+        scan = TableScan(self._reads, PlanRead(self._context, IndexedTable(source), Scan(0), [], []), PAGE_ROWS)
+        while not scan.is_done:
+            page = await scan.next_page()
+            await self._add(await self._reads.compute(InsertRows(self._context, target, page.packed)))
+
+    async def _sequence(self, source: TableDef, target: TableDef) -> None:
+        """Its row may be ahead of the values that it has given out."""
+        state = await self._gateway.sequences.take(source, 0, self._reads.deadline, 0)
+        fragments = sequences.fragments_of(target, sequences.update_to_set(target, state, only_ahead=False))
+        step = {sequences.shard_of(target, self._context.shards): fragments}
+        await self._add([msgspec.Raw(msgspec.msgpack.encode(step))])
+
+    async def _add(self, steps: list[msgspec.Raw]) -> None:
+        self._gateway.snapshots.hold(self._snapshot.ts)
+        self._steps += steps
+        if len(self._steps) >= TXN_STEPS or sum(map(len, self._steps)) >= TXN_BYTES:
+            await self._flush()
+
+    async def _flush(self) -> None:
+        if self._steps:
+            await self._commit(self._write)
+        self._steps = []
+
+    async def _write(self, access: LockingAccess) -> None:
+        await ShardReads(self._gateway.statements, access, self._reads.user, self._reads.deadline).write(self._steps)

@@ -1,0 +1,124 @@
+"""Gives a worker the catalog of each database, and shows the store's databases in the embedded PostgreSQL."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgspec
+import xxhash
+
+from nodes.core.engine import Evaluator
+from nodes.postgres.connection import FIRST_USER_ID, quote_literal
+from nodes.sql.catalog import Catalog
+from nodes.sql.databases import all_databases, database_def, require_database
+from nodes.sql.ddl.legacy import upgrade_entry
+from nodes.sql.schema import SHARED_KINDS, CatalogLayer, Change, DatabaseDef, Locale, TableDef
+from txstore.errors import BadRequest
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.requests import StatementContext
+
+_SHARED = "*"  # stands for the namespace of the entries that all databases see
+_BUILT_IN_IDS = {"template1": 1, "template0": 4, "postgres": 5, "txstore": FIRST_USER_ID}
+
+
+class DatabaseCatalog:
+    """Holds the `entries` that one database sees. `revision` is replaced when they change, and `source` says where they
+    are from."""
+
+    def __init__(self) -> None:
+        self.entries = Catalog()
+        self.revision = object()
+        self.source: object = None
+        self._stored: dict[str, TableDef] = {}  # the entries as the store has them
+
+    def update(self, tables: dict[str, TableDef]) -> None:
+        for name in self._stored.keys() - tables.keys():
+            self.entries.remove(name)
+            self.revision = object()
+        for name, table in tables.items():
+            if self._stored.get(name) is not table:
+                self.entries.put(upgrade_entry(table))
+                self.revision = object()
+        self._stored = tables
+
+
+class Catalogs:
+    """Splits the store's catalog by database. Call `read` before the other methods."""
+
+    def __init__(self) -> None:
+        self._source: tuple[Evaluator, int, int] | None = None
+        self._version = 0
+        self._committed: dict[str, dict[str, TableDef]] = {}  # by namespace and name
+        self._catalogs: dict[str, DatabaseCatalog] = {}
+
+    def is_current(self, evaluator: Evaluator, catalog_ts: int) -> bool:
+        return self._source == (evaluator, catalog_ts, evaluator.catalog_version)
+
+    def read(self, evaluator: Evaluator, catalog_ts: int) -> None:
+        version, committed = evaluator.catalog_version, dict[str, dict[str, TableDef]]({_SHARED: {}})
+        for each in evaluator.tables_at(catalog_ts) if catalog_ts else evaluator.tables():
+            committed.setdefault(_group_of(each), {})[each.name] = each
+        self._source, self._version, self._committed = (evaluator, catalog_ts, version), version, committed
+        self._catalogs = {namespace: each for namespace, each in self._catalogs.items() if namespace in committed}
+
+    @property
+    def databases(self) -> list[TableDef]:
+        return all_databases(self._committed[_SHARED].values())
+
+    def of(self, context: StatementContext, layer: CatalogLayer) -> DatabaseCatalog:
+        """Raises BadRequest."""
+        database = require_database(self._committed[_SHARED].get, context.database, context.namespace)
+        namespace = database_def(database).namespace
+        if not database_def(database).allows_connections and (not context.namespace or context.database == "template0"):
+            raise BadRequest(f'database "{context.database}" is not currently accepting connections', sqlstate="55000")
+        found = self._catalogs.get(namespace) or self._catalogs.setdefault(namespace, DatabaseCatalog())
+        if found.source != (self._source, layer.version):
+            tables = self._with_layer([_SHARED, namespace], layer)
+            found.update(tables)
+            found.entries.version, found.entries.database = self._version, database
+            found.entries.dropped_names = self._committed.get(namespace, {}).keys() - tables.keys()
+            found.source = self._source, layer.version
+        found.entries.search_path = context.search_path
+        return found
+
+    def whole(self, layer: CatalogLayer) -> Catalog:
+        """Returns the entries of all databases."""
+        return Catalog(self._version, map(upgrade_entry, self._with_layer(list(self._committed), layer).values()))
+
+    def _with_layer(self, groups: list[str], layer: CatalogLayer) -> dict[str, TableDef]:
+        change = msgspec.msgpack.decode(layer.change, type=Change) if layer.version else Change(0)
+        changed = set(change.ids)
+        kept = [each for group in groups for each in self._committed.get(group, {}).values() if each.id not in changed]
+        return {each.name: each for each in [*kept, *[each for each in change.put if _group_of(each) in groups]]}
+
+
+def _group_of(entry: TableDef) -> str:
+    return _SHARED if entry.kind in SHARED_KINDS else namespace_of(entry.name)
+
+
+def suffix_of(database: DatabaseDef) -> str:
+    """Returns how the names of its embedded databases end."""
+    key = database.namespace, database.locale
+    return "" if key == ("", Locale()) else f"_{xxhash.xxh3_64_hexdigest(msgspec.msgpack.encode(key))}"
+
+
+def listing_sql(entries: Catalog) -> str:
+    """Returns the statement that fills pg_database (setup/20-databases.sql)."""
+    rows = [_row(each, entries.namespace) for each in all_databases(entries.by_name.values())]
+    return f"CALL txstore_list_databases({quote_literal(json.dumps(rows))})"
+
+
+def _row(entry: TableDef, current: str) -> dict[str, Any]:
+    detail = database_def(entry)
+    return {
+        "oid": _BUILT_IN_IDS.get(entry.short_name, FIRST_USER_ID + entry.id),
+        "datname": entry.short_name,
+        "datistemplate": detail.is_template,
+        "datallowconn": detail.allows_connections,
+        **detail.locale.columns,
+        "is_current": detail.namespace == current,
+        "owner": detail.owner or None,
+        "comment": detail.comment or None,
+        "settings": [f"{name}={value}" for name, value in detail.settings] or None,
+    }

@@ -1,0 +1,69 @@
+"""Makes and finds the entries of databases (decision 019)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from msgspec.structs import asdict, replace
+
+from nodes.sql.schema import BIGINT, DATABASE, ColumnDef, DatabaseDef, Locale, TableDef, literal, quote
+from txstore.errors import BadRequest
+from txstore.protocol.database_commands import schemas_in
+from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
+from txstore.protocol.requests import DEFAULT_DATABASE
+
+DEFAULT_LOCALE = Locale("builtin", "C", "C.UTF-8", "C.UTF-8")
+_EMPTY = TableDef(0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=DATABASE)
+
+
+def database_def(entry: TableDef) -> DatabaseDef:
+    assert isinstance(entry.detail, DatabaseDef), "the entry is a database or a marker"
+    return entry.detail
+
+
+def database_entry(name: str, detail: DatabaseDef, old: TableDef = _EMPTY) -> TableDef:
+    """Returns an entry that has the id of the `old` one."""
+    script = "; ".join(_statements(name, detail))
+    return replace(
+        old, name=DATABASE_PREFIX + name, short_name=name, sql_name=quote(name), script=script, detail=detail, job_id=""
+    )
+
+
+def _statements(name: str, detail: DatabaseDef) -> list[str]:
+    """A restore runs the first one before it fills the database, and the others afterwards."""
+    target, locale = f"DATABASE {quote(name)}", asdict(detail.locale)
+    options = "".join([f" {option.upper()} {literal(value)}" for option, value in locale.items() if value])
+    found = [f"ALTER {target} RESET ALL" if name in BUILT_IN else f"CREATE {target} TEMPLATE template0{options}"]
+    found.append(f"ALTER {target} IS_TEMPLATE {detail.is_template} ALLOW_CONNECTIONS {detail.allows_connections}")
+    for setting, text in detail.settings:
+        values = (schemas_in(text) or [""]) if setting == "search_path" else [text]
+        found.append(f"ALTER {target} SET {quote(setting)} TO {', '.join(map(literal, values))}")
+    found += [f"ALTER {target} OWNER TO {quote(detail.owner)}"] if detail.owner else []
+    return found + ([f"COMMENT ON {target} IS {literal(detail.comment)}"] if detail.comment else [])
+
+
+def _built_in(name: str) -> TableDef:
+    locale = Locale() if name == DEFAULT_DATABASE else DEFAULT_LOCALE
+    return database_entry(name, DatabaseDef(BUILT_IN[name], locale, name.startswith("template"), name != "template0"))
+
+
+_BUILT_IN = {name: _built_in(name) for name in BUILT_IN}
+
+
+def find_database(lookup: Callable[[str], TableDef | None], name: str) -> TableDef | None:
+    """A built-in database has the id 0 until it is altered."""
+    return lookup(DATABASE_PREFIX + name) or _BUILT_IN.get(name)
+
+
+def require_database(lookup: Callable[[str], TableDef | None], name: str, namespace: str = "") -> TableDef:
+    """Raises BadRequest. `namespace` is as in `StatementContext`."""
+    found = find_database(lookup, name)
+    if found is None or namespace not in ("", database_def(found).namespace):
+        hint = {"hint": "It was dropped or renamed after this session began. Connect again."} if namespace else {}
+        raise BadRequest(f'database "{name[:80]}" does not exist', sqlstate="3D000", detail=hint)
+    return found
+
+
+def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:
+    found = _BUILT_IN | {each.short_name: each for each in entries if each.name.startswith(DATABASE_PREFIX)}
+    return [found[name] for name in sorted(found)]

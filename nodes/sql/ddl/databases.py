@@ -1,0 +1,206 @@
+"""Plans the statements about databases (decision 019).
+
+    CREATE:  stage a marker ── copy the template's entries ── copy their rows ── the marker becomes the database
+    DROP:    the database becomes a staged marker ── drop its entries in batches ── drop the marker
+
+Nobody can name the entries of a namespace that has only a marker. So each statement takes effect in one small change,
+and the clean-up of staged entries finishes a DROP just as it undoes a CREATE.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import accumulate
+
+import msgspec
+import xxhash
+from msgspec.structs import replace
+
+from nodes.sql.catalog import Catalog, closure
+from nodes.sql.databases import all_databases, database_def, database_entry, find_database, require_database
+from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, commit_of
+from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.schema import SEQUENCE, SHARED_KINDS, TABLE, DatabaseDef, Locale, TableDef
+from txstore.errors import BadRequest, NotSupported, TooLarge
+from txstore.protocol.database_commands import COMMENT, CREATE, DROP, RENAME, SET, DatabaseCommand
+from txstore.protocol.namespaces import BUILT_IN, local_name, marker_name, namespace_of, new_namespace
+
+MAX_DATABASES = 1_000  # every embedded database lists them all
+_ALTERABLE = {"owner", "is_template", "allow_connections", "connection_limit", "tablespace"}
+_LOCALE = {"locale", "locale_provider", "lc_collate", "lc_ctype", "builtin_locale", "icu_locale", "icu_rules"}
+_FIXED = {  # the values that these options may have
+    "connection_limit": "-1", "tablespace": "pg_default", "encoding": "utf[-_]?8|unicode|6",
+    "strategy": "wal_log|file_copy", "oid": "", "collation_version": "",
+}  # fmt: skip
+_BOOLEANS = {"true": True, "on": True, "1": True, "false": False, "off": False, "0": False}
+
+
+class DatabasePlanner:
+    """`entries` has those of all databases. The methods raise the error for the client."""
+
+    def __init__(self, request: DdlRequest, command: DatabaseCommand, entries: Catalog) -> None:
+        self._request, self._command, self._entries = request, command, entries
+
+    def plan(self) -> DdlPlan:
+        command = self._command
+        if command.action in (CREATE, DROP) and self._request.last_version:
+            message = f"{command.action.upper()} DATABASE cannot run inside a transaction block"
+            raise BadRequest(message, sqlstate="25001")
+        if command.action == CREATE:
+            return self._create()
+        if command.action == DROP and command.options["if exists"] and self._find(command.name) is None:
+            return self._change([])
+        old = require_database(self._entries.table, command.name)
+        if command.action == DROP:
+            return self._drop(old)
+        if command.action == RENAME:
+            return self._rename(old, command.value or "")
+        return self._change([database_entry(command.name, self._altered(database_def(old)), old)])
+
+    def _find(self, name: str) -> TableDef | None:
+        return find_database(self._entries.table, name)
+
+    def _change(self, put: list[TableDef], needs_staging: bool = False) -> DdlPlan:
+        return DdlPlan(commit_of(self._request, self._entries, put, []), [each.name for each in put], needs_staging)
+
+    def _altered(self, old: DatabaseDef) -> DatabaseDef:
+        command = self._command
+        if command.action == COMMENT:
+            return replace(old, comment=command.value or "")
+        if command.action == SET:
+            values = {**dict(old.settings), command.setting: command.value} if command.setting else {}
+            return replace(old, settings=tuple([(name, text) for name, text in values.items() if text is not None]))
+        new = _with_options(old, command.options, _ALTERABLE)
+        if command.name == "template0" and new.allows_connections:
+            raise NotSupported("connections to template0: change template1, or a template of your own")
+        if command.name == self._request.context.database and not new.allows_connections:
+            raise BadRequest("cannot disallow connections for current database", sqlstate="22023")
+        if not old.namespace and not new.allows_connections:
+            raise NotSupported(f"ALLOW_CONNECTIONS false for {command.name}, which has the store's own tables")
+        return new
+
+    def _drop(self, old: TableDef) -> DdlPlan:
+        if database_def(old).is_template:
+            raise BadRequest("cannot drop a template database", sqlstate="42809")
+        if old.short_name == self._request.context.database:
+            raise BadRequest("cannot drop the currently open database", sqlstate="55006")
+        if old.short_name in BUILT_IN:
+            raise NotSupported(f"dropping the built-in database {old.short_name}: drop its schemas")
+        return replace(self._change([_marker(old, self._request.job_id)]), needs_clean_up=True)
+
+    def _rename(self, old: TableDef, name: str) -> DdlPlan:
+        self._refuse_existing(name)
+        if old.short_name == self._request.context.database:
+            raise NotSupported("current database cannot be renamed")
+        if old.short_name in BUILT_IN:
+            raise NotSupported(f"renaming the built-in database {old.short_name}: use it as a TEMPLATE")
+        detail = replace(database_def(old), renames=database_def(old).renames + 1)
+        return self._change([database_entry(name, detail, old), replace(_marker(old, ""), id=0)])
+
+    def _refuse_existing(self, name: str) -> None:
+        if self._find(name) is not None:
+            raise BadRequest(f'database "{name}" already exists', sqlstate="42P04")
+
+    def _create(self) -> DdlPlan:
+        name, options, entries = self._command.name, self._command.options, self._entries
+        if (template := self._find(options.get("template", "template1"))) is None:
+            raise BadRequest(f'template database "{options["template"]}" does not exist', sqlstate="3D000")
+        detail = DatabaseDef(new_namespace(name, entries.version + 1), _locale(template, options))
+        new = database_entry(name, _with_options(detail, options, {"template", *_ALTERABLE, *_LOCALE, *_FIXED}))
+        self._refuse_existing(name)
+        if len(all_databases(entries.by_name.values())) >= MAX_DATABASES:
+            raise TooLarge(f"a cluster has at most {MAX_DATABASES} databases: drop one, or use schemas")
+        sources = _contents(entries, database_def(template).namespace)
+        digest = xxhash.xxh3_128_hexdigest(repr([(each.id, each.version) for each in sources]).encode())
+        marker = next((each for each in entries.by_name.values() if each.job_id == self._request.job_id), None)
+        if marker is None and not sources:
+            return self._change([new])
+        if marker is None:
+            return self._change([replace(_marker(new, self._request.job_id), script=digest)], needs_staging=True)
+        if marker.script != digest:  # a clean-up that has begun has erased it
+            raise template_changed()
+        return self._fill(marker, sources)
+
+    def _fill(self, marker: TableDef, sources: list[TableDef]) -> DdlPlan:
+        entries, namespace = self._entries, database_def(marker).namespace
+        names = {each.name: namespace + local_name(each.name) for each in sources}
+        if missing := [each for each in sources if entries.table(names[each.name]) is None][:BATCH_ENTRIES]:
+            clones = [_clone(each, names) for each in missing]
+            sizes = accumulate([len(msgspec.msgpack.encode(each)) for each in clones])
+            return self._change(clones[: sum([size <= MAX_CHANGE_BYTES // 2 for size in sizes]) or 1], True)
+        plan = self._change([database_entry(self._command.name, database_def(marker), marker)])
+        stored = [each for each in sources if each.kind in (TABLE, SEQUENCE) or each.is_stored_index]
+        plan.copies = [(each.id, entries.by_name[names[each.name]].id) for each in stored]
+        return plan
+
+
+def template_changed() -> BadRequest:
+    message = "the source database is being accessed by other users, or its copy was interrupted"
+    return BadRequest(f"{message}; no database was created. Try again", sqlstate="55006")
+
+
+def _marker(database: TableDef, job_id: str) -> TableDef:
+    name = marker_name(database_def(database).namespace, database_def(database).renames)
+    return replace(database, name=name, short_name=name, script="", job_id=job_id)
+
+
+def _contents(entries: Catalog, namespace: str) -> list[TableDef]:
+    """Leaves out what belongs to the store, to a session, or to a running schema change."""
+    found = [each for each in entries.by_name.values() if namespace_of(each.name) == namespace]
+    others = [each for each in found if each.job_id or each.name.startswith((RESERVED_PREFIX, f"{namespace}pg_temp_"))]
+    skipped = {each.id for each in closure(others, entries.dependents)}
+    kept = [each for each in found if each.id not in skipped and each.kind not in SHARED_KINDS]
+    return sorted(kept, key=lambda each: each.id)
+
+
+def _clone(entry: TableDef, names: dict[str, str]) -> TableDef:
+    depends_on = tuple([names.get(name, name) for name in entry.depends_on])
+    return replace(entry, id=0, name=names[entry.name], depends_on=depends_on, complete_at=0, origin=None, first_id=0)
+
+
+def _with_options(old: DatabaseDef, options: dict[str, str], known: set[str]) -> DatabaseDef:
+    for option, value in options.items():
+        if option not in known:
+            raise BadRequest(f'option "{option}" not recognized', sqlstate="42601")
+        if option in _FIXED and not re.fullmatch(_FIXED[option], value, re.I):
+            raise NotSupported(f"a database with {option.upper()} {value[:80]}: leave out this option")
+    return replace(
+        old,
+        owner=options.get("owner", old.owner),
+        is_template=_boolean(options, "is_template", old.is_template),
+        allows_connections=_boolean(options, "allow_connections", old.allows_connections),
+    )
+
+
+def _boolean(options: dict[str, str], option: str, default: bool) -> bool:
+    if (found := _BOOLEANS.get(options.get(option, str(default)).lower())) is None:
+        raise BadRequest(f"{option} requires a Boolean value", sqlstate="42601")
+    return found
+
+
+def _locale(template: TableDef, options: dict[str, str]) -> Locale:
+    """A locale without a provider means the C library's, as it does in most installations of PostgreSQL."""
+    old, common = database_def(template).locale, options.get("locale", "")
+    names_libc = old.locale_provider == "builtin" and options.keys() & {"locale", "lc_collate", "lc_ctype"}
+    provider = options.get("locale_provider", "libc" if names_libc else old.locale_provider).lower()
+    if provider not in ("builtin", "icu", "libc"):
+        raise BadRequest(f"unrecognized locale provider: {provider[:80]}", sqlstate="42P17")
+    for option in options.keys() & {"builtin_locale", "icu_locale", "icu_rules"}:
+        if not option.startswith(provider):
+            raise BadRequest(f"{option.upper()} cannot be specified with the provider {provider}", sqlstate="42P17")
+    new = Locale(
+        provider,
+        options.get("lc_collate", common or old.lc_collate),
+        options.get("lc_ctype", common or old.lc_ctype),
+        options.get("builtin_locale", common or old.builtin_locale) if provider == "builtin" else "",
+        options.get("icu_locale", common or old.icu_locale) if provider == "icu" else "",
+        options.get("icu_rules", old.icu_rules) if provider == "icu" else "",
+    )
+    if provider != "libc" and not (new.builtin_locale or new.icu_locale):
+        raise BadRequest(f"LOCALE or {provider.upper()}_LOCALE must be specified", sqlstate="22023")
+    if new != old and template.short_name != "template0":
+        message = "new locale is incompatible with the locale of the template database"
+        raise BadRequest(message, sqlstate="22023", detail={"hint": "Use template0 as template."})
+    if provider == "icu" or not {new.lc_collate, new.lc_ctype, new.builtin_locale} <= {"", "C", "C.UTF-8"}:
+        raise NotSupported("a database with another locale than C or C.UTF-8")
+    return new

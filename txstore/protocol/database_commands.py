@@ -1,0 +1,162 @@
+"""Parses the statements about databases. The embedded PostgreSQL cannot try these, because they have no rollback, and
+because its databases are not those of the store."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from itertools import islice
+
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol import lexer
+
+CREATE, DROP, ALTER, RENAME, SET, COMMENT = "create", "drop", "alter", "rename", "set", "comment"
+_HEAD = re.compile(r"(create|drop|alter|comment on) database( |$)")
+_ALIASES = {"time zone": "timezone", "schema": "search_path", "names": "client_encoding", "xml option": "xmloption"}
+_PATH_ITEM = re.compile(r'\s*+("(?:[^"]|"")*+"|[^\s,"][^\s,]*+)\s*+(?:,(?!\s*$)|$)')
+
+
+@dataclass
+class DatabaseCommand:
+    """`value` is the new name, the comment, or the value of the `setting`. None resets that, or all if it is ""."""
+
+    action: str
+    name: str
+    options: dict[str, str] = field(default_factory=dict)
+    setting: str = ""
+    value: str | None = None
+
+
+def is_database_command(sql: str) -> bool:
+    return _HEAD.match(" ".join([each.text for each in islice(lexer.scan(sql), 3)])) is not None
+
+
+def parse(sql: str) -> DatabaseCommand:
+    """Raises BadRequest or NotSupported."""
+    parser = _Parser(sql)
+    command = parser.command()
+    parser.end()
+    return command
+
+
+def setting_text(name: str, values: list[str]) -> str:
+    """Returns what SET makes of a list of values."""
+    if name == "search_path":
+        values = [
+            each if re.fullmatch("[a-z_][a-z0-9_]*", each) else '"' + each.replace('"', '""') + '"' for each in values
+        ]
+    return ", ".join(values)
+
+
+def schemas_in(search_path: str) -> list[str]:
+    """Raises ValueError unless the text is a list of names."""
+    if not re.fullmatch(rf"(?:{_PATH_ITEM.pattern})*+\s*", search_path):
+        raise ValueError(search_path)
+    return [lexer.name(each) for each in _PATH_ITEM.findall(search_path) if each != '""']
+
+
+class _Parser:
+    def __init__(self, sql: str) -> None:
+        self._sql = sql
+        self._tokens = lexer.split_statements(sql)[0][::-1]  # the next one is last
+
+    def command(self) -> DatabaseCommand:
+        if self._take("create database"):
+            return DatabaseCommand(CREATE, self._name(), self._options())
+        if self._take("drop database"):
+            return self._drop()
+        if self._take("comment on database"):
+            name = self._name()
+            self._expect("is")
+            return DatabaseCommand(COMMENT, name, value="" if self._take("null") else self._value())
+        self._expect("alter database")
+        return self._alter(self._name())
+
+    def end(self) -> None:
+        if self._tokens:
+            raise self._syntax_error()
+
+    def _drop(self) -> DatabaseCommand:
+        if_exists, name, force = self._take("if exists"), self._name(), self._take("with ( force )", "( force )")
+        return DatabaseCommand(DROP, name, {"if exists": if_exists, "force": force})
+
+    def _alter(self, name: str) -> DatabaseCommand:
+        if self._take("rename to"):
+            return DatabaseCommand(RENAME, name, value=self._name())
+        if option := self._take("owner to", "set tablespace"):
+            return DatabaseCommand(ALTER, name, {"owner" if option == "owner to" else "tablespace": self._name()})
+        if self._take("refresh collation version"):
+            raise NotSupported("ALTER DATABASE … REFRESH COLLATION VERSION")
+        if self._take("reset"):
+            return DatabaseCommand(SET, name, setting="" if self._take("all") else self._setting())
+        if not self._take("set"):
+            return DatabaseCommand(ALTER, name, self._options())
+        setting, values = self._setting(), list[str]()
+        if self._take("from current"):
+            raise NotSupported("ALTER DATABASE … SET … FROM CURRENT: write the value")
+        self._take("to", "=")
+        if self._take("default") or (setting == "timezone" and self._take("local")):
+            return DatabaseCommand(SET, name, setting=setting)
+        while not values or self._take(","):
+            values.append(self._value())
+        return DatabaseCommand(SET, name, setting=setting, value=setting_text(setting, values))
+
+    def _setting(self) -> str:
+        name = _ALIASES.get(self._take(*_ALIASES)) or self._name()
+        while self._take("."):
+            name += f".{self._name()}"
+        return name.lower()
+
+    def _options(self) -> dict[str, str]:
+        found: dict[str, str] = {}
+        self._take("with")
+        while self._tokens:
+            option = "connection_limit" if self._take("connection limit") else self._name()
+            if option in found:
+                raise BadRequest("conflicting or redundant options", sqlstate="42601")
+            self._take("=")
+            if not self._take("default"):
+                found[option] = self._value()
+        return found
+
+    def _value(self) -> str:
+        text = self._peek()
+        if text in ("-", "+") or text[:1].isdigit():
+            number = self._take("-", "+").strip("+") + self._next()
+            return f"{number}.{self._next()}" if self._take(".") else number
+        if re.fullmatch(r"'.*'|[eE]'[^\\]*'", text, re.S):
+            return self._next().partition("'")[2][:-1].replace("''", "'")
+        if text.startswith(("e'", "E'", "$")):
+            raise NotSupported("escapes and dollar quotes in a statement about a database: write a plain string")
+        return self._name()
+
+    def _name(self) -> str:
+        if not re.fullmatch(r'[^\W\d][\w$]*|".+"', self._peek(), re.S):
+            raise self._syntax_error()
+        return lexer.name(self._next())
+
+    def _peek(self) -> str:
+        return self._tokens[-1].text if self._tokens else ""
+
+    def _next(self) -> str:
+        if not self._tokens:
+            raise self._syntax_error()
+        return self._tokens.pop().text
+
+    def _take(self, *phrases: str) -> str:
+        """Skips and returns the first of these phrases that comes next, or returns ""."""
+        for phrase in phrases:
+            keywords = phrase.split()[::-1]
+            if [each.text for each in self._tokens[-len(keywords) :]] == keywords:
+                del self._tokens[-len(keywords) :]
+                return phrase
+        return ""
+
+    def _expect(self, phrase: str) -> None:
+        if not self._take(phrase):
+            raise self._syntax_error()
+
+    def _syntax_error(self) -> BadRequest:
+        where = f'at or near "{self._peek():.80}"' if self._tokens else "at end of input"
+        position = (self._tokens[-1].start if self._tokens else len(self._sql)) + 1
+        return BadRequest(f"syntax error {where}", sqlstate="42601", detail={"position": position})

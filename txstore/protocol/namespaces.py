@@ -1,0 +1,42 @@
+"""Defines how the names of the catalog's entries tell their database (decision 019).
+
+| name                | entry                                                                       |
+|---------------------|-----------------------------------------------------------------------------|
+| `accounts`          | an object of the database `txstore`, whose *namespace* is ""                |
+| `@shop#17/accounts` | an object of the database that was created as `shop`, with the id 17        |
+| `@/shop`            | the database that is called `shop` now                                      |
+| `@shop#17.0/`       | a *marker*: that database does not have its first name yet, or not any more |
+
+*Invariant*: a namespace never serves a second database, and no object's own name has one of these forms.
+"""
+
+from __future__ import annotations
+
+import re
+
+from txstore.protocol.requests import DEFAULT_DATABASE
+
+DATABASE_PREFIX = "@/"
+BUILT_IN = {DEFAULT_DATABASE: "", **{name: f"@{name}#0/" for name in ("postgres", "template0", "template1")}}
+"""Maps the databases that every cluster has to their namespaces. They get an entry when they are first altered."""
+
+_PREFIX = re.compile(r"(?:#[^/]*/[^/]*/)?(@(?:\w*#[\d.]+)?/)", re.ASCII)  # a staged entry has two more parts in front
+
+
+def new_namespace(database: str, id: int) -> str:
+    """The name is only there for people who read statistics and locks."""
+    return f"@{re.sub('[^0-9A-Za-z]', '_', database)}#{id}/"
+
+
+def marker_name(namespace: str, renames: int) -> str:
+    return f"{namespace[:-1]}.{renames}/"
+
+
+def namespace_of(name: str) -> str:
+    found = _PREFIX.match(name)
+    return found[1] if found else ""
+
+
+def local_name(name: str) -> str:
+    """Returns the name that an entry has within its database."""
+    return name.replace(namespace_of(name), "", 1)
