@@ -75,7 +75,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     stmt = text.read(sql, style)
     if stmt.kind != text.QUERY:
         constraints = _constraints(database, stmt) if stmt.kind == text.CONSTRAINTS else None
-        return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=constraints is None)
+        is_reusable = constraints is None or stmt.name_list == ("",)  # only names depend on the catalog
+        return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=is_reusable)
     stmt = with_calls(database.connection, stmt)
     with client_error_positions(stmt):
         loaded = database.referenced(text.identifiers_in(stmt.sql))

@@ -28,10 +28,10 @@ from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl.databases import DatabasePlanner
-from nodes.sql.ddl.diff import DryRun
+from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.passes import TablePass
-from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, plan_change, plan_clean_up
+from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, plan_change, plan_clean_up, plan_truncation
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.planner import without_ddl
@@ -39,6 +39,7 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.routines import names_in
 from nodes.sql.schema import (
+    CATALOG_TABLE,
     COLLATION,
     DOMAIN,
     EXTENSION,
@@ -59,6 +60,7 @@ from nodes.sql.schema import (
 from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import database_commands
+from txstore.protocol.classifier import is_truncate
 from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
@@ -66,6 +68,7 @@ _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
 _DEFINES_CODE = frozenset((*ROUTINES, "routine"))
 _NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
 _MEMBERS = "SELECT string_agg((pg_identify_object(class, id, 0)).identity, ' ') FROM txstore_members"
+_FILES = "SELECT oid, relfilenode FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S')"
 _NEW_ROW = re.compile(r'new row for relation (".*") violates check constraint (".*")')
 _NEW_NULL = re.compile(r'null value in (column ".*") violates not-null constraint')
 
@@ -88,8 +91,36 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         identifiers = identifiers_of(self.request)
         for name in identifiers & {"txstore_loaded", "txstore_databases"}:
             raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
+        if not any(map(is_truncate, self.request.statements)):
+            # Most changes leave the foreign keys alone, which may lead to hundreds of other tables.
+            try:
+                with suppress(NeedsForeignKeys):
+                    return self._plan_change(database, identifiers, with_keys=False)
+            except BadRequest as error:
+                if error.info.sqlstate != "2BP01":  # its detail should list all dependents
+                    raise
+        elif self.request.may_delete and (tables := self._truncated(database, identifiers)):
+            return plan_truncation(self.request, database.entries, tables)
+        return self._plan_change(database, identifiers, with_keys=True)
+
+    def _truncated(self, database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
+        """Returns the tables that a TRUNCATE empties, or [] if it does more, such as restarting a sequence."""
+        load_affected(database, identifiers)
+        database.objects()
+        try:
+            database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}")
+            before = set(map(tuple, database.connection.rows(_FILES)))
+            run_ddl(database, 0, self.request.statements[0], self.request.times)
+            found = [database.entry_of(id) for id, file in database.connection.rows(_FILES) if (id, file) not in before]
+            database.count_dead_entries(len(found))
+        finally:
+            database.roll_back()
+        tables = [each for each in found if each and each.kind == TABLE and each.id != CATALOG_TABLE]
+        return sorted(tables, key=lambda each: each.id) if tables == found else []
+
+    def _plan_change(self, database: EmbeddedDatabase, identifiers: set[str], with_keys: bool) -> DdlPlan:
         while True:
-            affected = load_affected(database, identifiers)
+            affected = load_affected(database, identifiers, with_keys)
             unread_sequences = [
                 each for each in affected if each.kind == SEQUENCE and each.id not in self.request.last_values
             ]
@@ -134,7 +165,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
         after = _describe(database, objects, [id for id in objects if id in before or id not in existing])
-        if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY]):
+        if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY and each != before.get(id)]):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         for view in (
             each for id, each in after.items() if each.kind == VIEW and each != before.get(id) and not is_restore
@@ -186,12 +217,13 @@ def identifiers_of(request: DdlRequest) -> set[str]:
     }
 
 
-def load_affected(database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
-    """Loads and returns everything that DDL with these identifiers may change, together with what that needs."""
+def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: bool = True) -> list[TableDef]:
+    """Loads and returns everything that DDL with these identifiers may change, together with what that needs.
+    `with_keys` includes the foreign keys that it does not name."""
     if identifiers & _DEFINES_CODE:
         database.connection.watch()
     database.is_changing = True
-    neighbours = partial(_affected, database.entries, "truncate" in identifiers)
+    neighbours = partial(_affected, database.entries, "truncate" in identifiers, with_keys)
     named = database.entries.mentioned(identifiers)
     database.load([*database.entries.implicit.values(), *database.entries.path_schemas, *named])
     # Many tables may use an extension or a collation, which only DDL that has this keyword can change.
@@ -201,12 +233,12 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str]) -> list[Tab
     return affected
 
 
-def _affected(entries: Catalog, truncates: bool, entry: TableDef) -> list[TableDef]:
+def _affected(entries: Catalog, truncates: bool, with_keys: bool, entry: TableDef) -> list[TableDef]:
     """Returns what may change together with an entry: its dependents, its own sequences, and the table of a part."""
     depends_on = entries.dependencies(entry)
     is_part = entry.kind in (INDEX, SEQUENCE) or (entry.kind == FOREIGN_KEY and truncates)
     found = [
-        *entries.dependents(entry),
+        *(each for each in entries.dependents(entry) if with_keys or each.kind != FOREIGN_KEY),
         *(each for each in depends_on if each.kind == SEQUENCE),
         *depends_on[: int(is_part)],
     ]

@@ -423,6 +423,7 @@ class Fragment(msgspec.Struct, array_like=True):
     versions: VersionScan | None = None  # the snapshot reads these for a backup instead of running SQL
     spills_ddl: bool = False  # the `ddl` takes effect for the transaction's next step, and not only at its commit
     absent: tuple[str, ...] = ()  # the plan is stale if an entry has one of these names
+    needs_rows: bool = False  # on an empty table it does nothing and returns nothing, so a shard may skip it
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

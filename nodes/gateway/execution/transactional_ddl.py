@@ -19,19 +19,23 @@ from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.private_catalog import PrivateCatalog
 from nodes.gateway.execution.access import NO_OP, LockingAccess
 from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
-from nodes.gateway.execution.schema_changes import SchemaChanger
+from nodes.gateway.execution.schema_changes import SchemaChanger, wait_for_catalog
 from nodes.gateway.execution.sequences import TxnSequences
 from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.statements import decoded
+from nodes.sql.ddl import truncation
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, catalog_fragments
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.schema import SEQUENCE, Change, Fragment, Lock, SequenceState, TableDef, as_change
 from nodes.sql.sequences import shard_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
+from txstore.protocol.classifier import is_truncate
 from txstore.protocol.requests import Result, Results, Statement
 from txstore.protocol.workload import COORDINATION_TABLES
 
-MIN_RESERVED = 16  # versions; each further range of a transaction has twice as many as it has used
+MIN_SPARE = 8  # a statement that finds too few versions is planned twice
+MIN_RESERVED = 32  # versions; each further range of a transaction has twice as many as it has used
 
 
 class TransactionalDdl:
@@ -55,8 +59,8 @@ class TransactionalDdl:
 
     async def run(self, statements: list[Statement], now_us: int, deadline: int) -> Results:
         """After an error, the transaction must go back to a savepoint."""
-        if self.last_version == self.reserved:
-            await self.reserve(1, deadline)
+        if self.reserved - self.last_version < MIN_SPARE and not is_truncate(statements[0].sql):
+            await self.reserve(MIN_SPARE, deadline)
         written = self.access.written
         for number, statement in enumerate(statements):
             changer = _TxnSchemaChanger(self, statement, deadline, statement.now_us or now_us)
@@ -65,6 +69,7 @@ class TransactionalDdl:
             except StoreError as error:
                 error.info.statement = number
                 raise
+            written |= changer.deleted
         self.access.written = written
         return [Result() for _ in statements]
 
@@ -76,6 +81,7 @@ class TransactionalDdl:
 
         await run_internal_txn(self.gateway, self.user, deadline, work, self.access.session.priority)
         self.last_version, self.reserved = ends[-1] - count, ends[-1]
+        await wait_for_catalog(self.gateway, deadline)
 
     async def spill(self, fragment: Fragment, change: Change, deadline: int) -> None:
         catalog = self.catalog.after(change)
@@ -124,6 +130,8 @@ class _TxnSchemaChanger(SchemaChanger):
         self._txn = txn
         self._sequences = txn.sequences
         self._request.empty_tables = txn.catalog.empty_tables(txn.written)
+        self._request.may_delete = True
+        self.deleted: set[tuple[str, int]] = set()  # what `_truncate` has added to `LockingAccess.written`
         self._locked: set[Lock] = set()
         self._min_version = 0  # the catalog's version after the last of these locks was granted
 
@@ -132,10 +140,12 @@ class _TxnSchemaChanger(SchemaChanger):
         return await super().plan(is_current)
 
     async def _advance(self, change: DdlPlan, access: LockingAccess) -> bool:
+        if change.truncated:
+            return await self._truncate(change, access)
         txn, fragment = self._txn, change.commit.broadcast or NO_OP
         ddl = Change(0) if fragment.ddl is None else as_change(fragment.ddl)
         if ddl.version > txn.reserved or any(version > txn.last_version for _, version in fragment.tables):
-            await txn.reserve(ddl.version - txn.last_version, self._deadline)
+            await txn.reserve(len(ddl.put), self._deadline)
             return False
         if not self._min_version or not self._locked.issuperset(fragment.locks):
             self._refuse_coordination_tables(fragment.locks)
@@ -144,6 +154,27 @@ class _TxnSchemaChanger(SchemaChanger):
             return False
         await access.with_verified_errors(self._run_pending_checks(set(ddl.ids), access), self._deadline)
         return await super()._advance(change, access)
+
+    async def _truncate(self, change: DdlPlan, access: LockingAccess) -> bool:
+        """Deletes the rows if they are few. Otherwise the next plan replaces the tables."""
+        shards = [f"s{number + 1}" for number in range(self._context.shards)]
+        measurements = [truncation.measurement(each) for each in change.truncated]
+        answers = await access.run(dict.fromkeys(shards, measurements), self._deadline)
+        if not self._locked.issuperset(locks := [each.locks[0] for each in measurements]):
+            await self._on_locked(locks)
+        if change.commit.catalog[0].catalog < self._min_version:
+            return False
+        sizes = [(at, row) for shard in shards for at, each in enumerate(decoded(answers[shard])) for row in each.rows]
+        rows, size = (sum([row[column] for _, row in sizes]) for column in (0, 1))
+        if rows > truncation.MAX_DELETED_ROWS or size > truncation.MAX_DELETED_BYTES:
+            self._request.may_delete = False
+            return False
+        ids = {each.table.id for each in change.truncated}
+        await access.with_verified_errors(self._run_pending_checks(ids, access), self._deadline)
+        if deletions := [each for at in dict(sizes) for each in truncation.deletions(change.truncated[at])]:
+            await access.run(dict.fromkeys(shards, deletions), self._deadline)
+            self.deleted = {(shard, each.tables[0][0]) for shard in shards for each in deletions}
+        return True
 
     def _refuse_coordination_tables(self, locks: list[Lock]) -> None:
         for lock in locks if self._user else []:
@@ -162,6 +193,9 @@ class _TxnSchemaChanger(SchemaChanger):
             locking = replace(NO_OP, locks=[Lock(id, b"", "X")])
             await txn.access.run({shard_of(sequence, self._context.shards): [locking]}, self._deadline)
             txn.sequences.adopt(sequence)
+        await self._on_locked(locks)
+
+    async def _on_locked(self, locks: list[Lock]) -> None:
         await self._statements.refresh_catalog(self._deadline)
         self._locked.update(locks)
         self._min_version = self._gateway.catalog.version

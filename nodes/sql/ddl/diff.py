@@ -29,6 +29,10 @@ MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64
 MAX_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
 
 
+class NeedsForeignKeys(Exception):
+    """The dry run has left out a foreign key that the change may affect."""
+
+
 class DryRun(NamedTuple):
     """Holds what PostgreSQL made of some `statements`. `shard_by` has the clause of each new table that has one."""
 
@@ -55,15 +59,22 @@ class SchemaDiff:
         self.statements, self.before, self.after, self._shard_by, self._is_restore = dry_run
         self.names, self._seq_states, self._empty_tables = names, seq_states, empty_tables
         self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
+        self._described = {each.name for each in self.before.values()}
+        self._altered = {each.name for id, each in self.after.items() if each != self.before.get(id)}
+        self._parts: dict[str, list[str]] = {}  # by their `owner`
+        for id in self.after:
+            self._parts.setdefault(self.owner(id), []).append(id)
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         _refuse_changed_search(self.before, self.after)
         self._mapped = {id: self._table(id) for id in self.of_kind(schema.TABLE)}
         self.new = {id: self._entry(id, each) for id, each in self.after.items()}
+        for id in [id for id, each in self.old.items() if each.kind == schema.TABLE]:
+            self._require_foreign_keys(id, entries)
 
     def of_kind(self, kind: str, table: str = "") -> list[str]:
-        return [id for id, each in self.after.items() if each.kind == kind and table in ("", self.owner(id))]
+        return [id for id in (self._parts.get(table, []) if table else self.after) if self.after[id].kind == kind]
 
     def may_have_rows(self, id: str) -> bool:
         return id in self.old and not self.truncates and self.old[id].id not in self._empty_tables
@@ -103,6 +114,23 @@ class SchemaDiff:
         return [entry for entry in self.old.values() if entry.id not in live_ids]
 
     # -- tables
+
+    def _require_foreign_keys(self, id: str, entries: Catalog) -> None:
+        """A foreign key relies on the names and the storage of its tables, on its columns, and on a unique index."""
+        table, new = self.old[id], self.new.get(id)
+        if not (omitted := [each for each in entries.foreign_keys(table) if each.name not in self._described]):
+            return
+        if new is None or (new.id, new.name) != (table.id, table.name):
+            raise NeedsForeignKeys
+        if any(each.is_unique and each.tables == [int(id)] for at, each in self.before.items() if at not in self.after):
+            raise NeedsForeignKeys
+        before, after = self.columns(id)
+        altered = {at for at, number in zip(table.visible, before, strict=True) if before[number] != after.get(number)}
+        for key in omitted:
+            assert isinstance(key.detail, schema.ForeignKeyDef), "the entry is a foreign key"
+            sides = zip(key.depends_on, (key.detail.columns, key.detail.parent_columns), strict=False)
+            if any(name == table.name and altered.intersection(columns) for name, columns in sides):
+                raise NeedsForeignKeys
 
     def _table(self, id: str) -> MappedTable:
         old = self.old.get(id)
@@ -155,10 +183,9 @@ class SchemaDiff:
                 return True
         # Writers could not maintain a new index with columns or types that they do not know yet, or that only
         # PostgreSQL enforces.
-        unknown = {each.name for at, each in self.after.items() if each != self.before.get(at)}
         return any(
             old != new
-            or not unknown.isdisjoint(each.dependency_names[1:])
+            or not self._altered.isdisjoint(each.dependency_names[1:])
             or introspection.admits_duplicates(each, self.names)
             for each in [self.after[at] for at in self.of_kind(schema.INDEX, id) if not self.old_id(at)]
             if each.keys or each.using

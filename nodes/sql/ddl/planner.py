@@ -27,6 +27,7 @@ from nodes.sql.ddl.diff import DryRun, SchemaDiff
 from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
+from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import (
     CATALOG_TABLE,
     DATABASE,
@@ -53,6 +54,7 @@ MAX_DEFINITION_BYTES = 256 << 10
 """Every node keeps all entries in memory, and SQLite rereads a shard's whole schema after each change."""
 MAX_CHANGE_BYTES = 1 << 20  # every shard applies a change in one turn of its event loop
 BATCH_ENTRIES = 300  # of a change that copies or drops a part of a database
+MAX_QUICK_BYTES = 16 << 10
 THIS_VERSION = -1  # as `complete_at`, this stands for the version of the change
 _CATALOG_LOCK = [Lock(CATALOG_TABLE, b"", "X")]
 
@@ -97,7 +99,15 @@ def commit_of(
     change = Change(version, tuple(stamped), tuple([entry.id for entry in dropped]))
     locks = _locks(catalog, change)
     broadcast = Fragment(0, "", [], [(each.id, each.version) for each in existing], locks, writes=True, ddl=change)
+    broadcast.point = _is_quick(change, existing)
     return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards)
+
+
+def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
+    """Returns whether a shard can validate it on the event loop. A new column may need a scan for rows that grow."""
+    widths = {each.id: len(each.columns) for each in existing}
+    is_wider = any(len(each.columns) > widths[each.id] for each in change.put if each.id in widths)
+    return not is_wider and len(msgspec.msgpack.encode(change)) <= MAX_QUICK_BYTES
 
 
 def _locks(catalog: Catalog, change: Change) -> list[Lock]:
@@ -126,6 +136,7 @@ def _lock_namespace(commit: CatalogCommit, namespace: str) -> None:
 def catalog_fragments(version: int, change: Change, existing: Sequence[TableDef]) -> list[Fragment]:
     """Returns what `s0` runs if its catalog has this version. The change replaces or drops the `existing` entries."""
     first = Fragment(0, "", [], [], _CATALOG_LOCK, writes=True, ddl=change, catalog=version)
+    first.point = _is_quick(change, ())
     return [first, *map(_delete_catalog_row, _tables(existing)), *map(_insert_catalog_row, _tables(change.put))]
 
 
@@ -168,6 +179,7 @@ class DdlRequest(msgspec.Struct, array_like=True):
     layer: CatalogLayer = NO_LAYER
     last_version: int = 0
     empty_tables: list[int] = []
+    may_delete: bool = False  # a TRUNCATE may be planned as in truncation.py
 
 
 class DdlPlan(msgspec.Struct, array_like=True):
@@ -184,6 +196,7 @@ class DdlPlan(msgspec.Struct, array_like=True):
     narrowed_sequences: list[TableDef] = []
     copies: list[tuple[int, int]] = []  # the ids of a template's entries, and of those that get their rows first
     needs_clean_up: bool = False  # the request has staged entries even after the commit
+    truncated: list[IndexedTable] = []  # the request only deletes their rows
 
 
 def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames) -> DdlPlan:
@@ -215,6 +228,11 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]
     return DdlPlan(commit, changed, passes=passes, narrowed_sequences=narrowed_sequences)
+
+
+def plan_truncation(request: DdlRequest, entries: Catalog, tables: list[TableDef]) -> DdlPlan:
+    stored = [IndexedTable(without_ddl(each), list(map(without_ddl, entries.indexes(each)))) for each in tables]
+    return DdlPlan(commit_of(request, entries, (), ()), [each.name for each in tables], truncated=stored)
 
 
 def plan_clean_up(request: DdlRequest, entries: Catalog) -> DdlPlan:

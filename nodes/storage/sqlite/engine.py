@@ -41,15 +41,13 @@ from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
-from nodes.storage.sqlite.layout import Layout
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CATALOG_DDL,
     SqliteTables,
     catalog_at,
     connection_for,
-    connection_with_empty,
-    with_gaps_of,
+    try_definition,
 )
 from nodes.storage.sqlite.versions import read_versions
 from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
@@ -319,7 +317,7 @@ class SqliteEngine(SqliteStore):
         """Runs one fragment of an evaluation. Raises STATEMENT_ERRORS if the statement fails."""
         if fragment.ddl is not None:
             for table in as_change(fragment.ddl).put:
-                connection_with_empty(Layout(with_gaps_of(self.table(table.id), table)))  # raises if SQLite refuses it
+                try_definition(self.table(table.id), table)
         if not fragment.sql:
             return ShardRows([], 0)
         if fragment.writes:

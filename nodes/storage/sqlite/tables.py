@@ -495,6 +495,12 @@ def connection_with_empty(layout: Layout) -> SqliteConnection:
     return connection
 
 
+def try_definition(old: TableDef | None, entry: TableDef) -> None:
+    """Raises apsw.Error if SQLite refuses an entry. Only a table has columns and constraints that its user chooses."""
+    if entry.kind == TABLE:
+        connection_with_empty(layout_of(msgspec.msgpack.encode(with_gaps_of(old, entry))))
+
+
 def connection_for(fragment: Fragment, reader: SqliteConnection) -> SqliteConnection:
     """Returns `reader` if its local transaction sees the table materialized, or else a connection with an empty
     table."""

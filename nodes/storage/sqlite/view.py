@@ -35,7 +35,7 @@ from nodes.storage.sqlite.engine import check_counts, read_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.images import PreUpdate, net_images, set_old_bytes, stage
 from nodes.storage.sqlite.layout import Layout, layout_of
-from nodes.storage.sqlite.tables import catalog_at, connection_with_empty, with_gaps_of
+from nodes.storage.sqlite.tables import catalog_at, try_definition
 from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
@@ -138,7 +138,7 @@ class StoreView:
     def _run(self, fragment: Fragment) -> ShardRows:
         if fragment.ddl is not None:
             self._validate_ddl(fragment.ddl)
-        if not fragment.sql:
+        if not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
             return ShardRows([], 0)
         rows = self._search(fragment)
         if rows is None:
@@ -147,6 +147,11 @@ class StoreView:
         count = self._connection.db.changes() if fragment.writes else len(rows)
         check_counts(fragment, count, self._changes)
         return ShardRows(rows, count)
+
+    def _is_empty(self, table: int) -> bool:
+        if table in self._fetched or not self._is_materialized(table):
+            return table not in self._fetched
+        return not list(self._connection.execute(f"SELECT 1 FROM store.{self._layout(table).table.physical} LIMIT 1"))
 
     def _fetch_for(self, fragment: Fragment) -> None:
         for table, _ in fragment.tables:
@@ -300,7 +305,7 @@ class StoreView:
         """Checks that SQLite accepts the definition, and that the existing rows satisfy it."""
         for table in as_change(ddl).put:
             old = self._layout(table.id).table if self._is_materialized(table.id) else None
-            connection_with_empty(Layout(with_gaps_of(old, table)))
+            try_definition(old, table)
             if old is not None:
                 self._check_grown_rows(old, table)
 

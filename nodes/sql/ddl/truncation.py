@@ -1,0 +1,29 @@
+"""Lets a transaction's TRUNCATE of a few rows delete them, instead of replacing their tables.
+
+Test suites truncate hundreds of nearly empty tables after each test. New entries for all of them would take seconds,
+and every statement would have to be analysed again.
+"""
+
+from __future__ import annotations
+
+from nodes.sql.plan import IndexedTable
+from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.sizes import bytes_sql
+
+# On all shards together. An index counts like a copy of its table.
+MAX_DELETED_ROWS, MAX_DELETED_BYTES = 5_000, 2 << 20
+
+
+def measurement(stored: IndexedTable) -> Fragment:
+    """Returns a fragment that locks a table, and counts its rows and their bytes up to the limit."""
+    table, copies = stored.table, 1 + len(stored.indexes)
+    rows = f"SELECT {bytes_sql(table.columns)} AS size FROM {table.physical} LIMIT {MAX_DELETED_ROWS + 1}"
+    return _fragment(table, f"SELECT count(*) * {copies}, sum(size) * {copies} FROM ({rows}) HAVING count(*)", False)
+
+
+def deletions(stored: IndexedTable) -> list[Fragment]:
+    return [_fragment(each, f"DELETE FROM {each.physical}", True) for each in (stored.table, *stored.indexes)]
+
+
+def _fragment(entry: TableDef, sql: str, writes: bool) -> Fragment:
+    return Fragment(0, sql, [], [(entry.id, entry.version)], [Lock(entry.id, b"", "X")], writes, needs_rows=True)
