@@ -57,7 +57,7 @@ from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
 from txstore.protocol.classifier import DDL
 from txstore.protocol.effects import NEEDS_LOCK, NEXTVAL, SETVAL, compacted
-from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
+from txstore.protocol.messages import COMMIT, HEARTBEAT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
 from txstore.protocol.requests import (
     ABORTED,
     ACTIVE,
@@ -397,12 +397,15 @@ class InteractiveTxns:
             callback(self._late_response(txn, message.op))
 
     def abandon(self, message: TxnRequest) -> None:
-        """Handles a client that left before its answer: asks for a rollback, unless the call was the commit."""
-        if message.op != COMMIT:
+        """Handles a client that left before its answer: asks for a rollback, except after these two calls."""
+        if message.op not in (COMMIT, HEARTBEAT):
             self.handle(replace(message, op=ROLLBACK, statements=[]), lambda result: None)
 
     def _handle_open(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
-        if message.seq and message.seq == transaction.seq and message.op == transaction.op:
+        if message.op == HEARTBEAT:
+            transaction.used_at = self.host.now
+            callback([])
+        elif message.seq and message.seq == transaction.seq and message.op == transaction.op:
             transaction.repeat_call(callback)
         elif message.seq and message.seq <= transaction.seq:
             callback(

@@ -257,6 +257,10 @@ def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> t
         ["exists", "authorization"],
     ):
         raise NotSupported("CREATE SCHEMA AUTHORIZATION: name the schema")
+    if lexemes[:2] == ["alter", "schema"] and "rename" in lexemes and "public" in identifiers_in(" ".join(lexemes)):
+        raise NotSupported("renaming a schema from or to public: move its objects with SET SCHEMA")
+    if lexemes[:3] == ["reindex", "table", "concurrently"]:
+        edits.append((tokens[2], ""))
     if lexemes[:3] == ["drop", "index", "concurrently"]:
         cascades = lexemes[-1] == "cascade" and lexemes[-2] not in ("concurrently", "exists", ".")
         if cascades or "," in lexemes:

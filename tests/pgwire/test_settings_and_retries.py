@@ -197,7 +197,7 @@ def test_what_would_have_no_effect_is_refused(connection: Connection, tables: No
         "SET restrict_nonsystem_relation_kind = 'view'", "SET SESSION AUTHORIZATION other", "SET app.tenant = 1",
         "SET TRANSACTION SNAPSHOT '1'", "LOCK t IN ACCESS SHARE MODE", "COPY t TO STDOUT (QUOTE '|')",
         "EXPLAIN ANALYZE DELETE FROM t", "EXPLAIN (ANALYZE) WITH d AS (DELETE FROM t) SELECT 1",
-        "ALTER TABLE t FORCE ROW LEVEL SECURITY", "ALTER TABLE t REPLICA IDENTITY NOTHING",
+        "ALTER TABLE t FORCE ROW LEVEL SECURITY",
         "COMMENT ON DATABASE txstore IS 'lost'",
     ]  # fmt: skip
     assert {sql: sqlstate(connection, sql) for sql in refused} == dict.fromkeys(refused, "0A000")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import closing
+from pathlib import Path
 from subprocess import PIPE, Popen
 from typing import Any
 
@@ -15,9 +16,9 @@ from psycopg.types.enum import EnumInfo, register_enum
 
 from tests.pgwire.raw import SYNC, RawConnection, bind, describe, execute, parse
 from tests.support.cluster import ROOT
-from tests.support.sql_server import SqlServer
+from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.tiers import long
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.protocol.ids import from_text, node_of
 
 Connection = psycopg.Connection[Any]
@@ -125,3 +126,35 @@ def test_the_catalogs_show_an_uncommitted_change_only_to_its_transaction(server:
         assert rows(other, COLUMNS, theirs) == [("a",)]
     connection.execute("ROLLBACK")
     assert rows(connection, COLUMNS, theirs) == [("a",)]
+
+
+@pytest.mark.parametrize(("count", "is_replaced"), [(20, False), long(3_000, True)])
+def test_a_truncate_replaces_only_large_tables(connection: Connection, count: int, is_replaced: bool) -> None:
+    connection.execute("CREATE TABLE up (id int UNIQUE); CREATE TABLE down (id int REFERENCES up (id))")
+    connection.execute(f"INSERT INTO up SELECT generate_series(1, {count})")
+    version = "SELECT version FROM txstore_tables WHERE name = 'up'"
+    before, counts = rows(connection, version), "SELECT count(*), (SELECT count(*) FROM down) FROM up"
+    connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED; INSERT INTO down VALUES (1)")
+    connection.execute("SAVEPOINT s; TRUNCATE up, down")
+    assert rows(connection, counts) == [(0, 0)]
+    connection.execute("ROLLBACK TO s")
+    assert rows(connection, counts) == [(count, 1)]
+    connection.execute("TRUNCATE up CASCADE; INSERT INTO up VALUES (1); COMMIT")
+    assert (rows(connection, counts), rows(connection, version) != before) == ([(1, 0)], is_replaced)
+    connection.execute("DROP TABLE up, down")
+
+
+@pytest.mark.long
+def test_a_silent_transaction_lasts_as_long_as_its_sql_server(tmp_path: Path) -> None:
+    with (
+        serve_sql(tmp_path, nodes=1, replicas=1, constants={"interactive_idle_ms": 2_000}) as server,
+        server.cluster.client() as client,
+        closing(server.connect()) as connection,
+    ):
+        connection.execute("BEGIN; CREATE TABLE t (a int)")
+        younger = client.transaction()
+        younger.begin()
+        eventually(lambda: client.txn_status(younger.id).state == "aborted")
+        connection.execute("COMMIT; BEGIN; DROP TABLE t")
+        server.process.kill()
+        client.execute("INSERT INTO t VALUES (1)")

@@ -97,6 +97,19 @@ def test_a_change_is_planned_again_once_it_has_its_locks(stage: Stage) -> None:
     assert stage.simulation.model.shards["s0"].live_tables() == []
 
 
+def test_a_truncate_waits_for_a_new_foreign_key_and_then_locks_even_an_empty_table(stage: Stage) -> None:
+    first, second = stage.begin(2, "CREATE TABLE u (id INT REFERENCES t)", "INSERT INTO t VALUES (3)"), stage.begin(3)
+    second.blocked("TRUNCATE t CASCADE")
+    first.commit()
+    second.result()
+    third = stage.begin(1)
+    third.blocked("INSERT INTO u VALUES (NULL)")
+    second.commit()
+    third.result()
+    third.commit()
+    assert stage.rows("TABLE t UNION ALL TABLE u") == [[None]]
+
+
 def test_a_rollback_also_ends_the_reservation_of_versions(stage: Stage) -> None:
     txn, gateway = stage.begin(2), stage.cluster.drivers()[1].gateway
     txn.start("CREATE TABLE u (id INT)")

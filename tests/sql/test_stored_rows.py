@@ -199,7 +199,7 @@ def test_a_definition_that_is_refused_by_now_can_be_restored_and_changed(store, 
     restore_from(store.client, backup)
     store.execute("ALTER TABLE t ADD more int")
     assert store.query("INSERT INTO t (id, query, dates) VALUES (2, 'a', NULL)").error == "23505"
-    assert store.query("ALTER TABLE t REPLICA IDENTITY FULL").error == "0A000"
+    assert store.query("ALTER TABLE t FORCE ROW LEVEL SECURITY").error == "0A000"
     assert store.execute("DELETE FROM t RETURNING id, (SELECT max(mark) FROM v)").rows == [[1, "y"]]
 
 

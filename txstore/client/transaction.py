@@ -41,6 +41,7 @@ from txstore.errors import (
 from txstore.protocol import ids
 from txstore.protocol.messages import (
     COMMIT,
+    HEARTBEAT,
     ROLLBACK,
     ROLLBACK_TO,
     RUN,
@@ -113,6 +114,13 @@ class TxnChannel:
         if isinstance(reply, ErrorResponse):
             raise StoreError.of(reply.error)
         return reply
+
+    async def heartbeat(self) -> None:
+        def make_request(request_id: int, ms: int) -> TxnRequest:
+            return TxnRequest(request_id, self._id, HEARTBEAT, timeout_ms=ms)
+
+        until = Deadline(self._channel.env, RESEND_TIMEOUT_S)
+        await _RetryingRequest(self._channel, make_request, TxnResponse, until, True, False).run(self._gateway)
 
 
 class _RetryingRequest(Generic[Response]):
@@ -274,6 +282,11 @@ class AsyncTransaction:
         if not self.id:
             await self._begin(only_waits=True)
         return (await self._run(WAIT, wait=wait))[0].row_count > 0
+
+    async def heartbeat(self) -> None:
+        """Restarts the node's idle timeout. It may run beside another call, and leaves errors to the next one."""
+        with suppress(StoreError):
+            await self._require_open().heartbeat()
 
     async def commit(self) -> Reply:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""

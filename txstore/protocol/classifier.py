@@ -16,7 +16,7 @@ TRANSACTION_ENDS = ("commit", "end", "rollback", "abort")
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))
 _DML = _WRITES | {"select", "with", "values", "table", "call"}
-_DDL = frozenset(("create", "alter", "drop", "truncate", "comment"))
+_DDL = frozenset(("create", "alter", "drop", "reindex", "truncate", "comment"))
 _UTILITY = frozenset((
     *TRANSACTION_ENDS, "analyze", "begin", "close", "copy", "deallocate", "declare", "discard", "execute", "fetch",
     "listen", "lock", "move", "notify", "prepare", "release", "reset", "savepoint", "set", "show", "start", "unlisten",
@@ -46,6 +46,7 @@ _SUPPORTED_DDL = re.compile(
     r"|(create( or replace)?|alter|drop) (function|procedure|routine|aggregate|(constraint )?trigger)"
     r"|(create|drop) (extension|collation|text search (configuration|dictionary))"
     r"|alter text search configuration (\S+ \. )?\S+ (add|alter|drop)"
+    r"|alter domain|alter schema .+ rename|alter type (\S+ \. )?\S+ (rename|set schema)|reindex (table|index)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
 )
 _MAY_WRITE = re.compile(r"\b(for|nextval|setval|pg_notify)\b", re.I)
@@ -63,7 +64,9 @@ def classify(tokens: list[str]) -> tuple[str, str]:
         if tokens[1:3] == ["text", "search"]:
             return DDL, " ".join(tokens[:4])[:40].upper()
         kind = next((each for each in tokens[1:] if each not in _NOT_IN_TAGS), "")
-        return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT"}.get(first, f"{first} {kind:.20}".upper())
+        return DDL, {"truncate": "TRUNCATE TABLE", "comment": "COMMENT", "reindex": "REINDEX"}.get(
+            first, f"{first} {kind:.20}".upper()
+        )
     depth, op, writes = 0, first, first in _WRITES
     for before, token in pairwise(tokens) if first == "with" else ():
         depth += (before == "(") - (before == ")")

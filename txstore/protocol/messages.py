@@ -75,7 +75,7 @@ class BeginResponse(msgspec.Struct, array_like=True, tag=10):
     priority: str = ""  # for a retry, in case the transaction ends without an error that carries it
 
 
-RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT = range(6)
+RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT, HEARTBEAT = range(7)
 
 
 class _TxnOptions(ClientMessage, array_like=True, kw_only=True):
@@ -95,7 +95,7 @@ class TxnRequest(_TxnOptions, array_like=True, tag=11):
     same answer.
 
     WAIT tells the deadlock detector of a `wait`, which lasts until the next call. Its result has a `row_count` of 1 if
-    the client must skip the lock's queue.
+    the client must skip the lock's queue. HEARTBEAT only restarts the idle timeout, and may come at any time.
     """
 
     request_id: int

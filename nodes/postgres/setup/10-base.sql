@@ -552,7 +552,7 @@ IF kind = 'table' THEN RETURN (
         'needs', txstore_needs(id),
         'refused', CASE WHEN relhassubclass OR relispartition OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id)
             THEN 'inheritance' WHEN relrowsecurity OR relforcerowsecurity THEN 'row security'
-            WHEN reloftype <> 0 THEN 'a typed table' WHEN relreplident <> 'd' THEN 'REPLICA IDENTITY'
+            WHEN reloftype <> 0 THEN 'a typed table'
             WHEN relpersistence = 't' THEN 'a temporary table' WHEN relpersistence = 'u' THEN 'SET UNLOGGED'
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
             WHEN EXISTS (SELECT FROM pg_attrdef WHERE adrelid = id AND adbin::text ~ ':varattno -')
@@ -565,7 +565,8 @@ IF kind = 'table' THEN RETURN (
             'is_validated', convalidated, 'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),
                 CASE WHEN connoinherit THEN ' NO INHERIT' END)) ORDER BY conname), '[]')
             FROM pg_constraint WHERE conrelid = id AND (contype = 'c' OR contype = 'n' AND NOT convalidated)),
-        'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || txstore_statistics(id, kind) || (
+        'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || txstore_statistics(id, kind) || concat(
+            '; ALTER TABLE ' || name || ' REPLICA IDENTITY ' || CASE relreplident WHEN 'f' THEN 'FULL' WHEN 'n' THEN 'NOTHING' END) || (
             SELECT coalesce(string_agg(concat(CASE WHEN NOT convalidated
                 THEN format('; ALTER TABLE %s ADD CONSTRAINT %I %s', name, conname, pg_get_constraintdef(c.oid)) END,
                 txstore_constraint_comment(c)), '' ORDER BY conname), '')
@@ -597,6 +598,8 @@ ELSIF kind = 'index' THEN RETURN (
         'script', CASE WHEN conname IS NULL THEN pg_get_indexdef(id) ELSE format('ALTER TABLE %s ADD CONSTRAINT %I %s',
             indrelid::regclass, conname, pg_get_constraintdef(c.oid)) END || txstore_statistics(id, kind)
             || CASE WHEN indisclustered THEN format('; ALTER TABLE %s CLUSTER ON %I', indrelid::regclass, relname) ELSE '' END
+            || CASE WHEN indisreplident
+                THEN format('; ALTER TABLE %s REPLICA IDENTITY USING INDEX %I', indrelid::regclass, relname) ELSE '' END
             || txstore_comment('INDEX ' || name, obj_description(id, 'pg_class')) || txstore_constraint_comment(c))
     FROM pg_index JOIN pg_class ON pg_class.oid = id JOIN pg_am ON pg_am.oid = relam
         LEFT JOIN pg_constraint AS c ON conrelid = indrelid AND conindid = id AND contype IN ('p', 'u', 'x')
@@ -637,7 +640,11 @@ ELSIF kind IN ('type', 'domain') THEN RETURN (
     SELECT json_build_object('sql_name', id::regtype, 'needs', txstore_needs(id),
         'refused', CASE WHEN typtype <> 'c' AND typnamespace = 'public'::regnamespace
             AND EXISTS (SELECT FROM pg_proc WHERE proname = typname AND pronargs = 1 AND oid < 16384)  -- calls would become casts
-            THEN 'an enum or a domain with the name of a built-in function' ELSE '' END,
+            THEN 'an enum or a domain with the name of a built-in function'
+            WHEN EXISTS (SELECT FROM pg_constraint WHERE contypid = id AND NOT convalidated)
+            THEN 'a constraint of a domain that is NOT VALID' ELSE '' END,
+        'labels', (SELECT coalesce(json_object_agg(oid, enumlabel), '{}') FROM pg_enum WHERE enumtypid = id),
+        'constraints', ARRAY(SELECT oid::int8 FROM pg_constraint WHERE contypid = id ORDER BY 1),
         'script', CASE typtype
         WHEN 'e' THEN txstore_enum(id)
         WHEN 'c' THEN format('CREATE TYPE %s AS (%s)', id::regtype, (

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from nodes.sql import schema, sequences
-from nodes.sql.catalog import Catalog
+from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
 from nodes.sql.schema import SequenceState
@@ -64,6 +64,9 @@ class SchemaDiff:
         self._parts: dict[str, list[str]] = {}  # by their `owner`
         for id in self.after:
             self._parts.setdefault(self.owner(id), []).append(id)
+        self._entries = entries
+        self.relabelled = self._users(_renames_label)  # rows hold an enum's labels as texts
+        self.constrained = self._users(lambda old, new: not set(old.constraints).issuperset(new.constraints))
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
@@ -71,10 +74,18 @@ class SchemaDiff:
         self._mapped = {id: self._table(id) for id in self.of_kind(schema.TABLE)}
         self.new = {id: self._entry(id, each) for id, each in self.after.items()}
         for id in [id for id, each in self.old.items() if each.kind == schema.TABLE]:
-            self._require_foreign_keys(id, entries)
+            self._require_foreign_keys(id)
 
     def of_kind(self, kind: str, table: str = "") -> list[str]:
         return [id for id in (self._parts.get(table, []) if table else self.after) if self.after[id].kind == kind]
+
+    def _users(self, is_changed: Callable[[PgObject, PgObject], bool]) -> set[str]:
+        """Returns the tables that depend in any way on a type or a domain with such a change."""
+        kept = [id for id, each in self.old.items() if each.kind in (schema.TYPE, schema.DOMAIN) and id in self.after]
+        changed = [self.old[id] for id in kept if is_changed(self.before[id], self.after[id])]
+        users = closure(changed, self._entries.dependents)
+        names = {each.depends_on[0] if each.kind == schema.INDEX else each.name for each in users}
+        return {id for id, each in self.old.items() if each.kind == schema.TABLE and each.name in names}
 
     def may_have_rows(self, id: str) -> bool:
         return id in self.old and not self.truncates and self.old[id].id not in self._empty_tables
@@ -104,6 +115,7 @@ class SchemaDiff:
         ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
         parts = [each for objects in (before, after) for id, each in objects.items() if id in ids]
         ids |= {str(table) for part in parts for table in part.tables}
+        ids |= self.relabelled | self._users(_changes_plans)
         # If the rows of a table move, the columns of its foreign keys may get other positions.
         moved = {id for id, entry in self.new.items() if not entry.id}
         ids |= {id for id, each in after.items() if moved.intersection(map(str, each.tables))}
@@ -115,10 +127,10 @@ class SchemaDiff:
 
     # -- tables
 
-    def _require_foreign_keys(self, id: str, entries: Catalog) -> None:
+    def _require_foreign_keys(self, id: str) -> None:
         """A foreign key relies on the names and the storage of its tables, on its columns, and on a unique index."""
         table, new = self.old[id], self.new.get(id)
-        if not (omitted := [each for each in entries.foreign_keys(table) if each.name not in self._described]):
+        if not (omitted := [each for each in self._entries.foreign_keys(table) if each.name not in self._described]):
             return
         if new is None or (new.id, new.name) != (table.id, table.name):
             raise NeedsForeignKeys
@@ -171,6 +183,7 @@ class SchemaDiff:
         old_key = [] if table.has_hidden_key else list(table.primary_key)
         if (
             self.before[id].filenode != self.after[id].filenode
+            or id in self.relabelled
             or [previous.positions.get(number) for number in key] != old_key
         ):
             return True
@@ -255,6 +268,15 @@ class SchemaDiff:
             obj, schema.SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
         )
         return replace(entry, columns=old.columns if old else sequences.COLUMNS)
+
+
+def _renames_label(old: PgObject, new: PgObject) -> bool:
+    return not old.labels.items() <= new.labels.items()
+
+
+def _changes_plans(old: PgObject, new: PgObject) -> bool:
+    """Plans have the names of types and of their fields, and the defaults of domains. A new label does not matter."""
+    return old.name != new.name or (not new.labels and (old.script, old.constraints) != (new.script, new.constraints))
 
 
 def _fingerprint(part: PgObject) -> tuple[object, ...]:

@@ -130,6 +130,9 @@ class PgObject(msgspec.Struct):
     # sequences
     seq_options: list[int] = msgspec.field(default_factory=list, name="counter")
     restart: int | None = None
+    # enums and domains, with the embedded database's ids
+    labels: dict[str, str] = {}
+    constraints: list[int] = []
 
 
 class MappedTable(msgspec.Struct):

@@ -7,6 +7,8 @@
 | VALIDATE CONSTRAINT of a CHECK or a foreign key | checks the rows | continue, and are checked anyway |
 | a new CHECK, NOT NULL or foreign key, unless it is NOT VALID | checks the rows | wait |
 | a column's type, the primary key, or a new column with computed values | copies the rows to a new table | wait |
+| a new constraint of a domain | checks the rows of its tables | wait |
+| a renamed label of an enum | copies the rows of its tables | wait |
 | a new unique index that is deferrable or has hashed keys, or an EXCLUDE | copies and compares the rows | wait |
 """
 
@@ -85,7 +87,7 @@ class PassPlanner:
         if self._converts(id):
             self._refuse_converted_parents(id)
         found = [TablePass(source, target, indexes, names=names, is_online=True)] if indexes and not copies else []
-        if copies or keys or may_overflow or self._is_stricter(id):
+        if copies or keys or may_overflow or self._is_stricter(id) or id in diff.constrained:
             found.append(TablePass(source, target, indexes if copies else [], [], copies, names, sequences))
         validates = bool(validated) or self._validates_check(id)
         if not found and (validates or not all(map(diff.old_id, diff.of_kind(INDEX, id)))):
@@ -129,7 +131,7 @@ class PassPlanner:
         return any(not each.is_validated and each.id in valid for each in self._diff.before[id].checks)
 
     def _names(self, id: str) -> dict[int, str]:
-        if self._converts(id) and not self._keeps_texts(id):
+        if id in self._diff.relabelled or (self._converts(id) and not self._keeps_texts(id)):
             raise NotSupported(f"changing a type {_TOGETHER}")
         (old, new), diff = self._diff.columns(id), self._diff
         if id not in diff.copied:  # the entry knows the value of each new column in the existing rows

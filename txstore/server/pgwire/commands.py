@@ -35,6 +35,7 @@ _STRING = re.compile(
 )
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_(?!c_utf8)|information_schema|regclass|regtype|_description", re.I)
+_CONCURRENT = frozenset((kind, "concurrently") for kind in ("index", "table"))
 
 
 class SqlCommand(NamedTuple):
@@ -51,7 +52,7 @@ class SqlCommand(NamedTuple):
     returns_rows: bool = False
     shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
-    is_concurrent: bool = False  # it creates or drops an index CONCURRENTLY
+    is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
 
     @property
@@ -148,7 +149,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     if found.count > MAX_PARAMETERS:
         raise sql_error("42P02", f"there is no parameter ${found.count}")
     if kind == DDL:
-        found = found._replace(is_concurrent=("index", "concurrently") in pairwise(keywords[:4]))
+        found = found._replace(is_concurrent=not _CONCURRENT.isdisjoint(pairwise(keywords[:4])))
     elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
         found = found._replace(locks_rows=True)
     return found

@@ -101,6 +101,7 @@ class ProtocolHandler:
             fields = error_fields(error)
             self._channel.send(messages.error_response(fields, encoding=self._session.settings.encoding))
             self._undescribed = None
+            self._session.user_types.clear()
             await self._session.transactions.fail()
             return False
         return True

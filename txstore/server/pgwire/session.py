@@ -88,6 +88,8 @@ class SqlSession:
         self.statements.clear()
         self.portals.clear()
         self.user_types.clear()
+        if self.transactions.heartbeats is not None:
+            self.transactions.heartbeats.cancel()
         await self.transactions.roll_back()
         for is_xact in (True, False):
             await self.transactions.locks.release(is_xact)
@@ -146,6 +148,8 @@ class SqlSession:
         """Runs the portal's statement."""
         statement, command = portal.statement, portal.statement.command
         assert command is not None, "an empty statement does not run"
+        if command.kind == DDL:
+            self.user_types.clear()
         params = portal.params[: command.count]  # a client may declare more parameters than the text has
         if calls := session_functions.parse_calls(command, params, self.pid):
             rows = await _call_functions(self, calls)

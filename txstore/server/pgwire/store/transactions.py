@@ -46,6 +46,7 @@ MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
 MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each time
 # A shard gives up a statement's wait for a lock this long after its client was told of the timeout.
 LOCK_WAIT_GRACE_MS = 200
+HEARTBEATS_PER_TIMEOUT = 5
 ROLLBACK_TIMEOUT_S = 2.0  # after that, the node's idle timeout ends the transaction
 _COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
 (_ANY_READ,) = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")
@@ -127,6 +128,7 @@ class TransactionManager:
         self.block: TransactionBlock | None = None
         self.client, self.locks, self.warn = client, locks, warn
         self.interrupts = Interrupts(client, settings)
+        self.heartbeats: asyncio.Task[None] | None = None
         self.begun_count = 0  # of interactive transactions
         self.write_count = 0  # of the statements that have written in them
         self._user, self._settings = user, settings
@@ -450,13 +452,23 @@ class TransactionManager:
         priority, self._priority = self._priority, ""
         transaction = self.client().transaction(self._settings.timeout_ms / 1000, priority)
         try:
-            await transaction.begin()
+            info = await transaction.begin()
         except BadRequest:
             if not priority:
                 raise
             return await self._begin()  # the priority is too old
         self.begun_count += 1
+        if self.heartbeats is None or self.heartbeats.done():
+            self.heartbeats = asyncio.create_task(self._send_heartbeats(info.idle_ms / 1000 / HEARTBEATS_PER_TIMEOUT))
         return transaction
+
+    async def _send_heartbeats(self, pause_s: float) -> None:
+        """As in PostgreSQL, only the session's settings limit a pause. The node's idle timeout ends the transactions of
+        an SQL server that has died."""
+        await asyncio.sleep(pause_s)
+        while self.block is not None and self.block.txn is not None:
+            await self.block.txn.heartbeat()
+            await asyncio.sleep(pause_s)
 
     def _is_read_only(self) -> bool:
         return self._must_only_read() or self._settings[guc.READ_ONLY] == "on"

@@ -1,7 +1,8 @@
 """Looks up the enums, composite types and domains behind the ids that a session's messages have.
 
 An id never gets another definition, except for more labels of an enum. So a session asks only once for each.
-Only the row type of a table or a view may change, so each statement asks for it again.
+Only the row type of a table or a view may change, so each statement asks for it again. A type may be renamed, so the
+session forgets all after its own DDL, and after an error.
 """
 
 from collections.abc import Iterable, Sequence

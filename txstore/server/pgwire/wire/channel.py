@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 from collections.abc import Callable
 from typing import Any
@@ -202,6 +203,11 @@ class FrontendChannel(asyncio.Protocol):
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
         self.address = (transport.get_extra_info("peername") or [""])[0]
+        if (sock := transport.get_extra_info("socket")) is not None and sock.family != socket.AF_UNIX:
+            # A client whose machine has gone loses its session, and so its locks, after a minute.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in (socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3):
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
         self._on_opened(self)
 
     def data_received(self, data: bytes) -> None:
