@@ -287,6 +287,28 @@ groups:
       description: Renew that certificate. For an application, issue a new credential, and then revoke the old one.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#certificates'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstorePostgresqlBuilds
+    expr: max by (subject) (txstore_health_check_state{check="postgres_builds"}) == 2
+    labels:
+      check: postgres_builds
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'PostgreSQL builds: {{ $labels.subject }}'
+      description: Install the same build of PostgreSQL and ICU on all nodes, and restart them.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#postgres_builds'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstorePostgresqlBuilds
+    expr: max by (subject) (txstore_health_check_state{check="postgres_builds"}) == 3
+    labels:
+      check: postgres_builds
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'PostgreSQL builds: {{ $labels.subject }}'
+      description: Install the same build of PostgreSQL and ICU on all nodes, and restart them.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#postgres_builds'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreLeaderChanges
     expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
     labels:

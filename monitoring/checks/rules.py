@@ -269,6 +269,35 @@ def _clock_jump(status: Status, node: int) -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
+class PostgresBuilds(StatusCheck):
+    """Compares the embedded PostgreSQL of all nodes. Other collations fail, because they give other answers."""
+
+    name = "postgres_builds"
+    title = "PostgreSQL builds"
+    advice = "Install the same build of PostgreSQL and ICU on all nodes, and restart them."
+    every_s = 10
+
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
+        builds = {node["name"]: node["postgres"] for node in status["nodes"] if node.get("postgres")}
+        problems = []
+        for provider in ("icu", "libc"):
+            if len(versions := {build[provider] for build in builds.values()}) > 1:
+                listed = ", ".join(f"{name} has {build[provider]}" for name, build in builds.items())
+                state = FAIL if len(versions - {"none"}) > 1 else WARN
+                problems.append((state, f"the versions of the {provider} collations differ: {listed}"))
+        extensions = {each for build in builds.values() for each in build["extensions"].split()}
+        for name, build in builds.items():
+            if missing := sorted(extensions.difference(build["extensions"].split())):
+                problems.append((WARN, f"{name} lacks {', '.join(missing)}"))
+        if problems:
+            yield CheckSample(CLUSTER, worst([each for each, _ in problems]), "; ".join(each for _, each in problems))
+        elif builds:
+            yield CheckSample(CLUSTER, OK, "all nodes that answer have the same collations and extensions")
+        else:
+            yield CheckSample(CLUSTER, UNKNOWN, "no node has started its PostgreSQL yet")
+
+
+@dataclass(frozen=True, kw_only=True)
 class CanaryCheck(Check):
     """A real transaction over two shards commits in time, and the following snapshot is consistent."""
 
@@ -447,7 +476,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
-        Invariants, BackupAge, ServerAnswers, Certificates, *METRIC_CHECKS,
+        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCHDOG: "Watch"}

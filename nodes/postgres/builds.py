@@ -1,10 +1,17 @@
-"""Explains the errors that come from what a node's build of PostgreSQL lacks, or from a refused extension."""
+"""Describes a node's build of PostgreSQL, and explains the errors that come from what it lacks."""
 
 from __future__ import annotations
 
 import re
 
 from txstore.errors import NotSupported, StoreError
+
+# Lists what must be the same on all nodes. A tailored collation also has the version of ICU's locale data.
+BUILD_SQL = """SELECT 'extensions', string_agg(name, ' ' ORDER BY name) FROM pg_available_extensions
+UNION ALL SELECT name, coalesce((SELECT pg_collation_actual_version(oid) FROM pg_collation
+    WHERE collprovider::text = code AND oid < 16384 AND collversion IS NOT NULL
+    ORDER BY collname <> 'sv-x-icu' LIMIT 1), 'none')
+FROM (VALUES ('icu', 'i'), ('libc', 'c')) AS providers (name, code)"""
 
 _INSTALL = (
     "Install a complete build on each node, and restart it: postgresql-18 (Debian) or postgresql=18 (conda-forge). See"

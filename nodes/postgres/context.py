@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.loader import STORED_TIMES, time_settings_sql
-from nodes.sql.schema import quote
-from txstore.protocol.requests import DEFAULT_TIMES, TimeSettings
+from nodes.sql.schema import literal, quote
+from txstore.protocol.requests import DEFAULT_TIMES, TRIGRAM_THRESHOLDS, TimeSettings
 
 _SYSTEM_SCHEMAS = ("public", "pg_catalog", "information_schema")
 
@@ -23,6 +23,7 @@ def _settings(database: EmbeddedDatabase) -> dict[str, str]:
     ]
     if path != ["public"]:
         found["search_path"] = ", ".join(map(quote, path)) or "''"
+    found |= {name: literal(value) for name, value in database.context.thresholds if name in TRIGRAM_THRESHOLDS}
     return found
 
 

@@ -20,7 +20,7 @@ from txstore.protocol import effects, notifications
 from txstore.protocol.effects import LOCK, NEXTVAL, NOTIFY, SET, SET_LOCAL, SETVAL, UNLOCK, XACT_LOCK, Effect
 
 MAX_LOCK_CALLS = 10_000  # in the detail of an error
-FUNCTIONS = re.compile(r"pg_notify|set_config|pg_(try_)?advisory_\w+")
+FUNCTIONS = re.compile(r"pg_notify|set_config|pg_trgm[.]set_limit|pg_(try_)?advisory_\w+")
 
 _SHAPE_PLANS = ("timezone", "datestyle", "intervalstyle", "search_path")
 _SETTINGS = re.compile(

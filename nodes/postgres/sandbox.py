@@ -25,7 +25,7 @@ _KEYWORD = re.compile(r"\{SQLVALUEFUNCTION :op ([0-8]|12|13) ")  # the clock, SE
 _SETTING = re.compile(r"\{VARIABLESETSTMT :kind \d+ :name (\S+)")
 _HARMLESS_SETTING = re.compile(
     r"<>|search_path|timezone|(date|interval)style|work_mem|jit|row_security|enable_\w+|(lock|statement)_timeout"
-    r"|plpgsql\.\w+",
+    r"|(plpgsql|pg_trgm)\.\w+",
     re.I,
 )
 _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){0,2}"txstore_')

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
 from nodes.postgres.analysis import analyse
+from nodes.postgres.builds import BUILD_SQL
 from nodes.postgres.connection import PostgresConnection, PostgresLost
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.databases import Catalogs, suffix_of
@@ -246,12 +247,12 @@ def _spreads_values(statement: Statement, bound: BoundStatement) -> bool:
 
 
 class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
-    """Connects a worker to PostgreSQL, so that a node's first statement is not slow."""
+    """Connects a worker to PostgreSQL, so that a node's first statement is not slow. Describes its build."""
 
-    result_type: ClassVar[Any] = None
+    result_type: ClassVar[Any] = dict[str, str]
 
-    def run(self, _: object = None) -> None:
-        process.connected(DatabaseDef())
+    def run(self, _: object = None) -> dict[str, str]:
+        return dict(process.connected(DatabaseDef()).connection.rows(BUILD_SQL))
 
 
 def _binder(database: EmbeddedDatabase, key: Any, now_us: int) -> Binder:

@@ -3,7 +3,8 @@
     {"node": 1, "cluster_id": "9f…", "boot": 3, "ready": true, "upgraded": true, "clock_ms": 17…,
      "waiting": [[4, "127.0.0.1:7104", "5c…"]], "leaving": [[2, 4]], "gone": [],
      "nodes": [{"node": 1, "name": "n1", "address": "127.0.0.1:7101", "up": true, "error": "", "since_ms": 17…,
-                "version": "0.3.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0}],
+                "version": "0.3.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0,
+                "postgres": {"icu": "153.128.46", "libc": "2.36", "extensions": "citext hstore"}}],
      "groups": [{"group": "s1", "kind": "shard", "leader": 2, "epoch": 7, "members": [2, 3, 1], "learners": [],
                  "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000,
                  "replicas": [{"node": 2, "role": "leader", "applied_slot": 10, "last_slot": 10, "lag": 0,
@@ -20,7 +21,7 @@ Only a wide status has `nodes`, other nodes' groups, `per_second` (second, commi
 
 - `nodes` omits waiting and gone nodes. `since_ms` is when a node connected or, if it is down, was last heard. `boot`
   counts its starts. `refusal` says why its disk makes it refuse writes. `clock_ahead_ms` is its clock's offset from the
-  answering node's, accurate to half a round trip. The last six fields are null for a node that is down.
+  answering node's, accurate to half a round trip. The last seven fields are null for a node that is down.
 - `upgraded` is always true. The SQL servers of early builds of 0.3.0 wait for it.
 - `waiting` has the number, address and incarnation of each node that asks to join. `leaving` pairs a node with its
   successor, or with 0 for any node with room.
@@ -235,7 +236,7 @@ def clock_ahead_ms(sent_ms: int, remote_ms: int, received_ms: int) -> int:
 def _node_details(response: Status | None) -> Status:
     """Returns the fields that only the node itself knows."""
     if response is None:
-        return dict.fromkeys(("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms"))
+        return dict.fromkeys(("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms", "postgres"))
     return {
         "version": response["version"],
         "boot": response["boot"],
@@ -243,6 +244,7 @@ def _node_details(response: Status | None) -> Status:
         "free_bytes": response["journal"]["free_bytes"],
         "refusal": response.get("refusal", ""),
         "clock_ahead_ms": response.get("clock_ahead_ms", 0),
+        "postgres": response.get("postgres"),
     }
 
 

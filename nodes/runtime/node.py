@@ -399,6 +399,7 @@ class Node:
             "node": self.config.node,
             "cluster_id": identity.cluster_id.hex() if identity else "",
             "version": VERSION,
+            "postgres": self._env.postgres_build,
             "upgraded": True,
             "boot": self._boot,
             "recovery_point": self.driver.recovery_points.durable_ts if self.driver else 0,

@@ -28,7 +28,17 @@ class SystemEnvironment:
         self._loop = loop
         self._threads = ThreadPoolExecutor(max_workers=2, thread_name_prefix="stores")
         self.workers = WorkerPool(fork_server, loop)
-        self.work(None, WarmUp(), 0, WARM_UP_MS, lambda found, error: None)
+        self.postgres_build: dict[str, str] | None = None
+        self._warm_up()
+
+    def _warm_up(self) -> None:
+        self.work(None, WarmUp(), 0, WARM_UP_MS, self._on_warm)
+
+    def _on_warm(self, build: Any, error: object) -> None:
+        if error is None:
+            self.postgres_build = build
+        else:
+            self._loop.call_later(WARM_UP_MS / 1000, self._warm_up)
 
     def clock_ms(self) -> int:
         return time.time_ns() // 1_000_000

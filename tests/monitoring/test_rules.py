@@ -139,6 +139,20 @@ def test_clocks_are_compared_with_the_median_whichever_node_answers(ahead_ms, st
         assert states("clock_difference", cluster_status) == {"n1": state, "n2": OK, "n3": OK}
 
 
+@pytest.mark.parametrize(
+    ("change", "state", "message"),
+    [
+        ({"icu": "153.120"}, FAIL, "icu collations differ: n1 has 153.128, n2 has 153.120"),
+        ({"libc": "none"}, WARN, "libc collations differ"),
+        ({"extensions": "citext"}, WARN, "n2 lacks pgcrypto"),
+    ],
+)
+def test_a_node_with_another_build_of_postgresql_is_noticed(change, state, message):
+    nodes = [node(1), node(2, postgres=node(1)["postgres"] | change), node(3, up=False)]
+    (sample,) = evaluate("postgres_builds", StatusPoll(status(nodes=nodes))).values()
+    assert (sample.state, message in sample.message) == (state, True)
+
+
 def test_a_clock_jump_is_reported_for_a_minute_even_if_all_clocks_agree():
     def warnings_after(minutes: float) -> dict[str, str]:
         change = {"at_ms": 60_000, "kind": "clock set", "node": 2, "group": "", "words": "by +7,200.0 s"}

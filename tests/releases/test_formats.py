@@ -41,6 +41,17 @@ PLANNED: dict[str, list[str]] = {
         "Spill.ddl is new",
         "TableDef.gaps is new",
         "UnprepareTxn is new",
+        *[
+            f"{place}TableDef.detail: Index.{field} is new"
+            for place in (
+                "",
+                *[
+                    f"PrepareTxn.ddl: {each}: "
+                    for each in ("AddColumns.table", "Change.put: VarTupleType.0", "CreateTable.table")
+                ],
+            )
+            for field in ("is_exclusion", "keys: VarTupleType.0: IndexKey.folding")
+        ],
     ],
 }
 A, B = ("a", int), ("b", int, 0)

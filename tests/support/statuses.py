@@ -25,6 +25,7 @@ def reset_caches(monkeypatch: pytest.MonkeyPatch) -> None:
 def node(number: int, *, up: bool = True, **fields: Any) -> dict[str, Any]:
     """Returns one node. A node that is down reports no facts."""
     reported = {"boot": 1, "free_bytes": 50 * GIB, "clock_ahead_ms": 0}
+    reported |= {"postgres": {"icu": "153.128", "libc": "2.36", "extensions": "citext pgcrypto"}}
     since_ms = CLOCK_MS - 14_000
     if not up:
         reported = dict.fromkeys(reported)

@@ -87,9 +87,15 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     namespace: str = ""  # a session names that of its database, so that it never reaches a later one of that name
     search_path: tuple[str, ...] = ("public",)  # the names of schemas, with the user's name in place of "$user"
     checks_bodies: bool = True  # the setting check_function_bodies
+    thresholds: tuple[tuple[str, str], ...] = ()  # those of TRIGRAM_THRESHOLDS that the session has changed
 
 
 DEFAULT_CONTEXT = StatementContext()
+TRIGRAM_THRESHOLDS = {  # the settings of pg_trgm, with their defaults
+    "pg_trgm.similarity_threshold": "0.3",
+    "pg_trgm.word_similarity_threshold": "0.6",
+    "pg_trgm.strict_word_similarity_threshold": "0.5",
+}
 
 
 class Statement(msgspec.Struct, array_like=True):

@@ -49,10 +49,9 @@ CREATE PROCEDURE pg_catalog.txstore_load_extension(extension text, script text) 
     IF extension IN (SELECT name FROM pg_available_extensions) THEN
         EXECUTE script;
         CALL txstore_renumber_extension(extension);
-        -- The rollback would undo what set_limit does to the session. pg_dump leaves out an initial privilege.
-        WITH revoked AS (UPDATE pg_proc SET proacl = ARRAY[makeaclitem(proowner, proowner, 'EXECUTE', false)]
-            WHERE extension = 'pg_trgm' AND proname = 'set_limit' AND probin IS NOT NULL RETURNING oid, tableoid, proacl)
-        INSERT INTO pg_init_privs SELECT oid, tableoid, 0, 'e', proacl FROM revoked;
+        UPDATE pg_proc SET prolang = (SELECT oid FROM pg_language WHERE lanname = 'sql'), probin = NULL,
+            prosrc = $b$SELECT pg_catalog.set_config('pg_trgm.similarity_threshold', $1::text, false)::real$b$
+            WHERE proname = 'set_limit' AND probin ~ 'pg_trgm';  -- the client's session must learn of the new value
     ELSE
         WITH new AS (INSERT INTO pg_extension SELECT pg_nextoid('pg_extension', 'oid', 'pg_extension_oid_index'), extension,
             10, substring(script, ' SCHEMA (.*?); COMMENT ON')::regnamespace, false, 'missing'

@@ -53,7 +53,7 @@ DECLARE shown text := coalesce(value, txstore_session() -> 'initial' ->> name, '
     IF name IS NULL THEN
         RAISE null_value_not_allowed USING MESSAGE = 'SET requires parameter name';
     ELSIF txstore_is_custom(name) THEN
-        IF txstore_real_current_setting(name, true) <> '' THEN PERFORM txstore_real_set_config(name, shown, true); END IF;
+        IF name ~ '^pg_trgm\.' THEN shown := txstore_real_set_config(name, nullif(shown, ''), true); END IF;
     ELSIF value IS NOT NULL AND txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND name ~ ('^(timezone'
         '|(date|interval)style|search_path|application_name|client_min_messages|work_mem|jit|synchronous_commit'
         '|(statement|lock|idle_session|idle_in_transaction_session)_timeout|default_transaction_.*)$') THEN

@@ -29,7 +29,6 @@ SELECT extname, extversion, extnamespace::regnamespace::text, obj_description(oi
 SELECT name, default_version, installed_version FROM pg_available_extensions WHERE name IN ('citext', 'btree_gist') ORDER BY 1
 SELECT 'word' % 'words', similarity('word', 'two words'), unaccent('Hôtel'), more.levenshtein('a', 'bc'), digest('a', 'sha1')
 SELECT uuid_generate_v5(uuid_ns_dns(), 'a'), crypt('a', '$1$abcdefgh'), '{3,1}'::int[] @@ '1&3', sort('{3,1}'::int[])
-SELECT set_limit(0.5) -- refused
 CREATE TABLE people (email CITEXT PRIMARY KEY, nick CITEXT UNIQUE DEFERRABLE, id UUID DEFAULT uuid_generate_v4(), tags CITEXT[] UNIQUE)
 INSERT INTO people (email, nick, tags) VALUES ('Ada@x', 'a', '{A}'), ('bob@X', 'B', '{b}'), ('Äl@x', 'c', NULL)
 INSERT INTO people (email) VALUES ('ADA@X') -- fails

@@ -11,7 +11,14 @@ from txstore.client import arguments
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import zones
 from txstore.protocol.database_commands import schemas_in
-from txstore.protocol.requests import MAX_STALENESS_MS, MAX_TIMEOUT_MS, DatabaseInfo, StatementContext, TimeSettings
+from txstore.protocol.requests import (
+    MAX_STALENESS_MS,
+    MAX_TIMEOUT_MS,
+    TRIGRAM_THRESHOLDS,
+    DatabaseInfo,
+    StatementContext,
+    TimeSettings,
+)
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.wire import encodings
 from txstore.version import VERSION
@@ -41,7 +48,7 @@ _BOOLEANS = {
     **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
 }
 _TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
-_CUSTOM = re.compile(r"(?!(txstore|plpgsql|auto_explain)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+")
+_CUSTOM = re.compile(r"(?!(txstore|plpgsql|auto_explain|pg_trgm|pgcrypto)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+")
 _LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
 _INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
 _DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
@@ -97,6 +104,12 @@ def _float_digits(text: str) -> str:
     return str(int(text))
 
 
+def _fraction(text: str) -> str:
+    if not 0 <= float(text) <= 1:
+        raise ValueError(text)
+    return repr(float(text)).removesuffix(".0")
+
+
 def _date_style(text: str, current: str) -> str:
     """The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY."""
     keywords = {each.strip(' "').lower() for each in text.split(",")}
@@ -135,6 +148,7 @@ _NO_OP_SETTINGS = {
 _SETTABLE: dict[str, tuple[str, Validator]] = {
     **{name: (value, str) for name, value in _TUNING_SETTINGS.items()},
     **{name: (value, _boolean) for name, value in _NO_OP_SETTINGS.items()},
+    **{name: (value, _fraction) for name, value in TRIGRAM_THRESHOLDS.items()},
     **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
     "client_min_messages": ("notice", _one_of(_LEVELS)),
     "default_table_access_method": _fixed_value("heap", "heap"),
@@ -190,6 +204,7 @@ class SessionSettings:
         styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
         self.context = StatementContext(
+            thresholds=tuple([(name, self[name]) for name in TRIGRAM_THRESHOLDS if name in self._values]),
             checks_bodies=self["check_function_bodies"].lower() not in ("off", "false", "no", "0"),
             database=self._database.name,
             namespace=self._database.namespace,
