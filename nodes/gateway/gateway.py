@@ -41,6 +41,7 @@ from nodes.gateway.feeds import FeedServer
 from nodes.gateway.heartbeats import HeartbeatSender
 from nodes.gateway.interactive import InteractiveTxns
 from nodes.gateway.one_shot import OneShotRequest
+from nodes.gateway.temporary import TempSchemaSweeper
 from nodes.messages import (
     ForwardRequest,
     ForwardResponse,
@@ -93,6 +94,7 @@ class Gateway(Services):
         self.feeds = FeedServer(self)
         self._deadlocks = DeadlockHandler(self, self.interactive, self.requests)
         self._sweeper = StagedEntrySweeper(self)
+        self._temp_sweeper = TempSchemaSweeper(self)
         self._heartbeats = HeartbeatSender(self)
         self._handlers: dict[type, Callable[[int, Any], None]] = {
             **dict.fromkeys(HANDLERS, attempts.receive),
@@ -194,6 +196,7 @@ class Gateway(Services):
         self.interactive.tick()
         self._deadlines.tick()
         self._sweeper.tick()
+        self._temp_sweeper.tick()
         self._deadlocks.report()
         self.spool.tick()
         self.table_cache.tick()

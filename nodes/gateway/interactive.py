@@ -198,6 +198,7 @@ class InteractiveTxn:
             return await self._execution(deadline).run_with_locks(statements, self._now_us, self._on_planned, bounds)
         self._on_planned(bounds)
         self._ddl = self._ddl or TransactionalDdl(gateway, self._access, self.user)
+        self._ddl.on_planned = self._on_planned
         return await self._ddl.run(statements, self._now_us, deadline)
 
     def _on_planned(self, bounds: list[BoundStatement]) -> None:
@@ -253,7 +254,7 @@ class InteractiveTxn:
             self._task = Task(
                 self._check_with_ddl(self._ddl, conditions, deadline), partial(self._on_checked, deadline)
             )
-        elif conditions or self._access.notifies or self._access.deferred:
+        elif conditions or self._access.has_last_writes or self._access.deferred:
             checking = self._execution(deadline).check_and_prepare(conditions, self._now_us)
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:

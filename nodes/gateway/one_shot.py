@@ -48,6 +48,7 @@ from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
 from nodes.gateway.execution.schema_changes import SchemaChanger, wait_for_catalog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import Rows, parts_of
+from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
@@ -333,9 +334,10 @@ class OneShotRequest:
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
         self._round = None
-        if not self.request.conditions and all(bound.is_direct for bound in self.bounds):
+        needs_steps = bool(self.request.statements[0].context.temp_schema)  # for ON COMMIT DELETE ROWS
+        if not needs_steps and not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
-        if (outcome := await self._try_single_round()) is not None:
+        if not needs_steps and (outcome := await self._try_single_round()) is not None:
             return outcome
 
         async def work(access: LockingAccess) -> None:
@@ -379,7 +381,9 @@ class OneShotRequest:
         changer = SchemaChanger(self._gateway, self.request.statements, self.user, self._deadline, now_us)
         self.changer = changer
         change = await changer.plan()
-        if not change.needs_staging and not change.passes and not change.narrowed_sequences:
+        if change.needs_transaction:
+            outcome = await self._attempt({}, partial(self._change_in_transaction, now_us))
+        elif not change.needs_staging and not change.passes and not change.narrowed_sequences:
             outcome = await self._attempt(change.commit.parts, None)
         else:
             outcome = await self._attempt({}, partial(changer.run, change))
@@ -389,6 +393,13 @@ class OneShotRequest:
         else:
             changer.clean_up()
         return outcome
+
+    async def _change_in_transaction(self, now_us: int, access: LockingAccess) -> None:
+        self.locking, ddl = access, TransactionalDdl(self._gateway, access, self.user)
+        results = await ddl.run(self.request.statements, now_us, self._deadline)
+        await Executor(self._gateway, access, self.user, self._deadline).check([], now_us)
+        await ddl.before_commit(self._deadline)
+        self._results = results
 
     async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py). The attempt sends `parts`

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from nodes.postgres import effects
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql
+from nodes.postgres.creation import read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
@@ -38,11 +39,13 @@ from nodes.sql.schema import (
     VIEW,
     ForeignKeyDef,
     IndexDef,
+    MaterializedViewDef,
     TableDef,
 )
 from nodes.sql.tree import Node
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.classifier import DDL
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
 
@@ -72,7 +75,10 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
 
 
 def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
-    stmt = text.read(sql, style)
+    stmt = with_temp_schema(text.read(sql, style), database.context)
+    if stmt.kind == DDL and "$" in sql and (creation := read_creation(stmt)).parameter_count:
+        source = _analyse(database, creation.query, text.NUMBERED, False, now_us)
+        return Plan(DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
     if stmt.kind != text.QUERY:
         constraints = _constraints(database, stmt) if stmt.kind == text.CONSTRAINTS else None
         is_reusable = constraints is None or stmt.name_list == ("",)  # only names depend on the catalog
@@ -91,6 +97,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         plan, query = describe(database, stmt.sql)
     plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
     plan.is_explained = stmt.is_explained
+    plan.explain_format = text.explain_format(sql) if stmt.is_explained else "text"
     if _runs_code(database, query):
         raise NotSupported("running a function or a trigger of your own")
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
@@ -211,7 +218,7 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
         raise TooLarge("this statement grows too much when its views, or its nested BETWEEN and IN, are written out")
     queries = tree.parse(printed) or []
     if len(queries) != 1 or queries[0]["commandType"] not in KINDS:
-        raise NotSupported("SELECT INTO: create the table, and then use INSERT … SELECT")
+        raise NotSupported("SELECT INTO within parentheses or under EXPLAIN")
     return _typed(database, KINDS[queries[0]["commandType"]], described), queries[0]
 
 
@@ -234,6 +241,9 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
     first = (query["rtable"] or [{}])[0]
     table = database.entry_of(first["relid"]) if first.get("rtekind") == RELATION else None
     changes = plan.kind != "select" or bool(query["rowMarks"])
+    refuse_other_sessions([table] if table else [], database.context)
+    if table is not None and table.is_materialized_view and (changes or table.detail == MaterializedViewDef(False)):
+        return None  # PostgreSQL refuses these only when it runs them
     if table is None or not changes or table.id != CATALOG_TABLE:
         with suppress(Untranslatable):
             plan.pushdown = plan_pushdown(query, table, database.entries, database, len(plan.parameters))
@@ -336,6 +346,9 @@ def _plan_inline(
 ) -> None:
     """Sets `gathered.inline`, or else may raise Untranslatable. `table` is the first one of the query."""
     planner, entries = InlinePlanner(query, gathered, database.entry_of, database), database.entries
+    refuse_other_sessions([each.table for each in gathered.tables], database.context)
+    if any(each.table.detail == MaterializedViewDef(False) for each in gathered.tables):
+        return
     if plan.kind == "select":
         gathered.inline = planner.plan_select()
     if plan.kind not in ("insert", "update") or table is None or table.kind != TABLE or plan.pushdown is not None:
@@ -403,7 +416,7 @@ def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
         if is_size and all(each[""] != "VAR" for each in tree.walk(node["args"])):  # listings show NULL
             raise NotSupported(f"the function {database.function(node['funcid'])}: the admin shows the store's sizes")
     columns = [node for node in nodes if _system_column(node)]
-    if columns and any(node.get("relkind") == "r" and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
+    if columns and any(node.get("relkind") in ("r", "m") and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
         allowed = {id(each) for each in _allowed_uses(database, query, nodes)}
         for name in [_system_column(each) for each in columns if id(each) not in allowed]:
             raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
@@ -437,7 +450,7 @@ def _allowed_uses(database: EmbeddedDatabase, query: Node, nodes: list[Node]) ->
 
 
 def _has_stored_tids(database: EmbeddedDatabase, nodes: list[Node]) -> bool:
-    tables = filter(None, [database.entry_of(node["relid"]) for node in nodes if node.get("relkind") == "r"])
+    tables = filter(None, [database.entry_of(node["relid"]) for node in nodes if node.get("relkind") in ("r", "m")])
     return any(table.columns[at].type in ("TID", "TID[]") for table in tables for at in table.visible)
 
 

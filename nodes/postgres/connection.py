@@ -327,7 +327,7 @@ def _error_of(result: Result) -> StoreError:
     if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
         return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
     if message.startswith("permission denied to create temporary tables"):
-        return NotSupported("temporary objects in the schema pg_temp: use another schema, and drop them afterwards")
+        return NotSupported("a temporary object at this place: create it by a statement of its own, in an SQL session")
     if message == "must be superuser to create a base type":
         return NotSupported("a base type of your own: use a domain, an enum or a composite type")
     if sqlstate == "53100":

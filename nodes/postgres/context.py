@@ -6,6 +6,7 @@ back under the server's defaults, so nothing that is stored depends on a session
 
 from __future__ import annotations
 
+from nodes.postgres.connection import quote_literal
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.loader import STORED_TIMES, time_settings_sql
 from nodes.sql.schema import literal, quote
@@ -27,10 +28,15 @@ def _settings(database: EmbeddedDatabase) -> dict[str, str]:
     return found
 
 
+def _refill_sql(database: EmbeddedDatabase) -> str:
+    view = database.context.refilled
+    return f"CALL txstore_as_table({'NULL' if view == '*' else quote_literal(view)}, true)" if view else ""
+
+
 def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
     """Returns the statements that come before a client's text, or "". Raises BadRequest."""
     script = [time_settings_sql(times), *[f"SET LOCAL {name} = {sql}" for name, sql in _settings(database).items()]]
-    return "; ".join(filter(None, script))
+    return "; ".join(filter(None, [_refill_sql(database), *script]))
 
 
 def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import msgspec
 import xxhash
+from msgspec.structs import replace
 
 from nodes.postgres.bodies import adapted_function
 from nodes.postgres.collations import fold
@@ -27,6 +28,7 @@ from nodes.postgres.rewriting import script_with_calls, script_with_keywords
 from nodes.postgres.temp_files import CACHE_DATABASE
 from nodes.sql import routines
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.sql.ddl.introspection import refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import (
     DATABASE,
@@ -35,6 +37,7 @@ from nodes.sql.schema import (
     FOREIGN_KEY,
     INDEX,
     ROUTINES,
+    SCHEMA,
     SEQUENCE,
     TABLE,
     TRIGGER,
@@ -44,6 +47,7 @@ from nodes.sql.schema import (
 )
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
+from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID
 
@@ -51,8 +55,9 @@ LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many table
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300
 
+_MATERIALIZED = "materialized view"  # the kind by which it is dropped
 _READS_CATALOGS = re.compile(
-    r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|notify|advisory|try_advisory)\w+"
+    r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|temp|notify|advisory|try_advisory)\w+"
     r"|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
 )
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
@@ -98,7 +103,7 @@ class EmbeddedDatabase:
         self.connection = connection
         self._is_for_tools = is_for_tools
         # These kinds get their `type_id`. Dropping one costs a new connection, as each query of a tool does.
-        self._renumbered = [TYPE, DOMAIN, TABLE, VIEW] if is_for_tools else [TYPE, DOMAIN]
+        self._renumbered = [TYPE, DOMAIN, TABLE, VIEW, _MATERIALIZED] if is_for_tools else [TYPE, DOMAIN]
         self._maintenance = maintenance
         self._is_vacuuming = False
         self.entries = Catalog()
@@ -232,7 +237,12 @@ class EmbeddedDatabase:
 
     def _create(self, entries: list[TableDef]) -> None:
         loaded = {
-            each.name: LoadedEntry(self._digest(each), each.kind, each.sql_name, list(each.depends_on))
+            each.name: LoadedEntry(
+                self._digest(each),
+                _MATERIALIZED if each.is_materialized_view else each.kind,
+                each.sql_name,
+                list(each.depends_on),
+            )
             for each in entries
         }
         rows = ", ".join(f"({quote_literal(name)}, {quote_literal(json.dumps(each))})" for name, each in loaded.items())
@@ -251,6 +261,11 @@ class EmbeddedDatabase:
             return f"SET LOCAL check_function_bodies = off; {script}"
         if entry.kind == EXTENSION:
             return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
+        if entry.kind == SCHEMA and temporary.schema_of(entry.name):
+            return f"CALL txstore_create_temp_schema('{entry.short_name}')"
+        if refresh := refresh_sql(entry):  # that would run its query
+            populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
+            entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
         if entry.kind not in self._renumbered:
             return entry.script
         procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import product
 from typing import Any, ClassVar
 
 import msgspec
@@ -20,6 +21,15 @@ from nodes.postgres.analysis import client_error_positions, refuse_physical_conv
 from nodes.postgres.bodies import restored_function
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter, leave
+from nodes.postgres.creation import (
+    Creation,
+    check_concurrent_refresh,
+    fill_of,
+    placed,
+    read_creation,
+    refuse_other_sessions,
+    with_temp_schema,
+)
 from nodes.postgres.database import EmbeddedDatabase, ObjectNames
 from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
@@ -61,6 +71,7 @@ from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import database_commands
 from txstore.protocol.classifier import is_truncate
+from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
@@ -88,7 +99,11 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
         if any(map(database_commands.is_database_command, self.request.statements)):
             return _plan_database(database, self.request)
+        is_one_shot = not self.request.last_version and not self.request.is_restore
+        if is_one_shot and any(_creation_in(each).needs_transaction for each in self.request.statements):
+            return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
         identifiers = identifiers_of(self.request)
+        refuse_other_sessions(database.entries.mentioned(identifiers), self.request.context)
         for name in identifiers & {"txstore_loaded", "txstore_databases"}:
             raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
         if not any(map(is_truncate, self.request.statements)):
@@ -136,13 +151,26 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                     members = text.identifiers_in(database.connection.rows(_MEMBERS)[0][0])
                     taken |= {each.short_name for each in database.entries.mentioned(members)}
                 if taken <= identifiers:
-                    return plan_change(self.request, database.entries, dry_run, database)
+                    return self._plan_with_fill(database, dry_run)
             finally:
                 database.roll_back()
                 if identifiers & {"type", "domain"} and database.connection.is_open:
                     # In the cached plans of setup/, a call may have become a cast to a type that is gone now.
                     database.connection.send("DISCARD PLANS")
             identifiers |= taken
+
+    def _plan_with_fill(self, database: EmbeddedDatabase, dry_run: DryRun) -> DdlPlan:
+        """Adds what PostgreSQL was not told. Such a statement comes alone, or with the script of its own object."""
+        creations = [each for each in map(_creation_in, self.request.statements) if each.needs_transaction]
+        fill = None
+        for creation, (id, each) in product(creations, dry_run.after.items()):
+            if each.kind == TABLE and (id not in dry_run.before or dry_run.before[id].filenode != each.filenode):
+                each.on_commit = creation.on_commit or each.on_commit
+                each.is_populated |= creation.fills
+                fill = fill_of(database, creation, each) if creation.fills and not self.request.is_restore else None
+        plan = plan_change(self.request, database.entries, dry_run, database)
+        plan.fill = fill
+        return plan
 
     def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
         existing = objects = database.objects()
@@ -168,7 +196,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY and each != before.get(id)]):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         for view in (
-            each for id, each in after.items() if each.kind == VIEW and each != before.get(id) and not is_restore
+            each
+            for id, each in after.items()
+            if (each.kind == VIEW or each.query) and each != before.get(id) and not is_restore
         ):
             _refuse_unreadable(database, view)
         return DryRun(self.request.statements, before, after, shard_by, is_restore)
@@ -188,10 +218,16 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
     return DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
 
 
+def _creation_in(sql: str) -> Creation:
+    return read_creation(text.read(sql, text.NUMBERED))
+
+
 def _refuse_unreadable(database: EmbeddedDatabase, view: PgObject) -> None:
     """PostgreSQL prints a few views in a form that it does not accept. No embedded database could load or drop such a
     view."""
     script = script_with_calls(view.script).replace("CREATE", "CREATE OR REPLACE", 1)
+    if view.query:
+        script = f"CREATE VIEW {view.sql_name[: tokenize(view.sql_name)[-1].start]}txstore_trial AS {view.query}"
     try:
         with suppress(ConstraintViolation):  # loading does not validate a constant by its domain
             database.connection.run(f"SAVEPOINT trial; {script}")
@@ -247,11 +283,17 @@ def _affected(entries: Catalog, truncates: bool, with_keys: bool, entry: TableDe
 
 def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettings) -> text.StatementText:
     try:
-        stmt = with_calls(database.connection, text.read(sql, text.NUMBERED))
+        stmt = with_temp_schema(text.read(sql, text.NUMBERED), database.context)
+        creation = read_creation(with_calls(database.connection, stmt))
+        stmt, is_temporary = placed(database, creation)
+        if is_temporary:
+            database.connection.run(f"CALL txstore_create_temp_schema({quote_literal(database.context.temp_schema)})")
         enter(database, times)
+        if creation.is_concurrent:
+            check_concurrent_refresh(database, creation)
         stmt = stmt.edited(ddl_time_literals(database.connection, stmt.sql))
         with client_error_positions(stmt):
-            database.connection.execute(stmt.sql)
+            database.connection.execute(stmt.sql, [None] * creation.parameter_count)
         leave(database, times)
         refuse_physical_conversion(stmt.sql)
         if database.connection.is_watched:
@@ -273,6 +315,8 @@ def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) 
         each.kind, each.name, each.short_name, _ = objects[id]
         if each.kind in ROUTINES and (stored := database.entry_of(id)):
             each.script = restored_function(each.script, stored.script)
+        if each.kind == TABLE and (stored := database.entry_of(id)):
+            each.on_commit = stored.on_commit
         tables = [objects[str(other)].name for other in each.tables]
         others = {objects[str(other)].name for other in each.depends_on if str(other) in objects}
         each.dependency_names = tables + sorted(others - {each.name, *tables})

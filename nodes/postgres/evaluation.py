@@ -20,6 +20,7 @@ from nodes.core.limits import MAX_BYTES, is_overflow, overflow
 from nodes.postgres import effects, loader
 from nodes.postgres.connection import CHUNK_ROWS, Cells, PostgresLost, Result, quote_literal, result_too_large, size_of
 from nodes.postgres.context import enter, enter_sql, leave, leave_sql
+from nodes.postgres.creation import refuse_other_sessions
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.loader import report_damage
 from nodes.postgres.rewriting import time_parameter
@@ -104,6 +105,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     lists_touched: bool = False  # asks for `GatherResult.touched`
     layer: CatalogLayer = NO_LAYER
     earlier_effects: list[Effect] = []
+    explain_format: str = "text"
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
@@ -145,6 +147,8 @@ class Evaluation:
             each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
         }
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
+        refuse_other_sessions([each.table for each in plan.tables], plan.context)
+        database.count_dead_entries(sum([each.table.is_materialized_view for each in plan.tables]))
         database.connection.effects.clear()
         try:
             before = self._fill()
@@ -217,7 +221,8 @@ class Evaluation:
         free = self._unlocked()
         tracked = self._tracked_tables() if work.lists_touched else []
         filled = self._select_all(tracked, "")
-        sql = f"EXPLAIN (ANALYZE, COSTS OFF, BUFFERS OFF) {self._plan.sql}" if work.explains else self._plan.sql
+        options = "COSTS OFF" if work.explain_format == "text" else "FORMAT JSON"
+        sql = f"EXPLAIN (ANALYZE, BUFFERS OFF, {options}) {self._plan.sql}" if work.explains else self._plan.sql
         found = self._result(sql)
         found.effects = effects.reported(self._database.connection, self._plan)
         self._add_locked(found, free)
@@ -345,6 +350,9 @@ class Evaluation:
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
+        script += ["CALL txstore_show_temporary()"] if plan.reads_catalogs and not plan.sequences else []
+        if plan.context.temp_schema and self._database.entries.has_code:
+            script += [f"CALL txstore_search_temp_schema({quote_literal(plan.context.temp_schema)})"]
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
         script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]

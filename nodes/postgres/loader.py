@@ -113,7 +113,15 @@ def copy_in(
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
     analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
-    return f"COPY {sql_name}{column_list} FROM STDIN{analyze}", data.encode()
+    return as_table(table, f"COPY {sql_name}{column_list} FROM STDIN", sql_name) + analyze, data.encode()
+
+
+def as_table(table: TableDef, statement: str, sql_name: str = "") -> str:
+    """Lets a statement that changes rows work on a materialized view too."""
+    if not table.is_materialized_view:
+        return statement
+    name = quote_literal(sql_name or table.sql_name)
+    return f"CALL txstore_as_table({name}, true); {statement}; CALL txstore_as_table({name}, false)"
 
 
 def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:

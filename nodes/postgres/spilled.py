@@ -80,7 +80,7 @@ class _SpilledEvaluation(Evaluation):
         truncated needs no WAL, and the rollback deletes its files."""
         plan, tables = self._plan, [each.table for each in self._plan.tables]
         script = [self._begin_sql(), "SET LOCAL synchronize_seqscans = off"]
-        script += [f"TRUNCATE {each.sql_name} CASCADE" for each in tables]
+        script += [loader.as_table(each, f"TRUNCATE {each.sql_name} CASCADE") for each in tables]
         script.append(loader.suspend_rules_sql(tables))
         skipped = ["'{}'"]
         for at, table in enumerate(tables):

@@ -139,6 +139,8 @@ def _is_fence(statement: Statement) -> bool:
 def _restricted(statement: Statement, application: Certificate) -> Statement:
     if "txstore_" in statement.sql and (checked := _library_statement(statement, application)) is not None:
         return checked
+    if statement.context.temp_schema or statement.context.refilled:
+        raise Forbidden("an application may not use temporary schemas or write materialized views; nothing happened")
     if statement.is_internal or statement.is_restore:
         raise Forbidden("an application may not mark its own statements as internal or restored; nothing happened")
     _require(application, READ)

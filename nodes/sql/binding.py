@@ -397,6 +397,8 @@ class Binder:
                 bound.gathered.absent = plan.absent
         bound.zone = plan.times.zone
         bound.outline = plan.outline
+        if plan.is_explained:
+            bound.explain_format = plan.explain_format
         return bound
 
     def takes_literals(self, texts: list[str]) -> bool:
@@ -419,7 +421,12 @@ class Binder:
         plan = self.plan
         reads_catalogs = plan.gathered is not None and plan.gathered.reads_catalogs
         bound = BoundStatement(
-            "select", {}, MergePlan(), EXPLAIN_COLUMNS if plan.is_explained else plan.columns, -1, reads_only=True
+            "select",
+            {},
+            MergePlan(),
+            EXPLAIN_COLUMNS[plan.explain_format] if plan.is_explained else plan.columns,
+            -1,
+            reads_only=True,
         )
         bound.text, bound.catalog = plan.text, 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters

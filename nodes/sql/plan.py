@@ -294,11 +294,13 @@ class Plan(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()  # see `Catalog.absent_names`
     database: list[tuple[str, int, int]] = []  # like `entries`, but no shard checks or locks it
     outline: str = ""  # see outline.py
+    explain_format: str = "text"
 
 
 # -- bound statements
 
-EXPLAIN_COLUMNS = (Column("QUERY PLAN", TEXT),)
+_EXPLAIN_TYPES = {"text": TEXT, "yaml": TEXT, "json": "JSON", "xml": "XML"}
+EXPLAIN_COLUMNS = {format: (Column("QUERY PLAN", type),) for format, type in _EXPLAIN_TYPES.items()}
 
 DecodedColumns = tuple[int, ...]
 """Positions of the result columns that must be converted for the client (`types.decoder`)."""
@@ -364,6 +366,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     zone: str = ""  # see `TimeSettings`
     absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
+    explain_format: str = "text"
 
     @property
     def is_direct(self) -> bool:

@@ -47,7 +47,8 @@ class CatalogLookup(Protocol):
 def key_of(statement: Statement) -> PlanKey:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
-    return statement.sql, style_of(statement.params), in_pages, statement.times, statement.context
+    context = replace(statement.context, refilled="*") if statement.is_restore else statement.context
+    return statement.sql, style_of(statement.params), in_pages, statement.times, context
 
 
 def has_long_values(statement: Statement) -> bool:

@@ -192,6 +192,21 @@ class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
     renames: int = 0
 
 
+class MaterializedViewDef(msgspec.Struct, array_like=True, frozen=True, tag="materialized view"):
+    """Marks a table that only its query fills."""
+
+    is_populated: bool
+
+
+DROP, DELETE_ROWS = "drop", "delete rows"
+
+
+class OnCommitDef(msgspec.Struct, array_like=True, frozen=True, tag="on commit"):
+    """Marks a temporary table whose transactions end with this `action`: DROP or DELETE_ROWS."""
+
+    action: str
+
+
 class TableOrigin(msgspec.Struct, array_like=True, frozen=True):
     """Names the table that a copy or a TRUNCATE has replaced. If all rows have kept their values, `columns` has the old
     position of each column, or -1 for a new one."""
@@ -223,7 +238,7 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     sql_name: str = ""
     script: str = ""
     depends_on: tuple[str, ...] = ()
-    detail: IndexDef | ForeignKeyDef | SequenceDef | DatabaseDef | None = None
+    detail: IndexDef | ForeignKeyDef | SequenceDef | MaterializedViewDef | OnCommitDef | DatabaseDef | None = None
     key_name: str = ""  # the constraint that a duplicate key violates
     complete_at: int = 0
     job_id: str = ""
@@ -249,6 +264,14 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def visible(self) -> list[int]:
         """Returns the positions of the columns that PostgreSQL has, in its order."""
         return [at for at, column in enumerate(self.columns) if not column.is_hidden]
+
+    @property
+    def is_materialized_view(self) -> bool:
+        return isinstance(self.detail, MaterializedViewDef)
+
+    @property
+    def on_commit(self) -> str:
+        return self.detail.action if isinstance(self.detail, OnCommitDef) else ""
 
     @property
     def is_stored_index(self) -> bool:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import re
 import sys
-from itertools import accumulate, groupby
+from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.classifier import DDL, command_name, is_supported_ddl
+from txstore.protocol.classifier import DDL, command_name, into_at, is_supported_ddl
 from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
 from txstore.protocol.requests import Params
 
@@ -170,20 +170,21 @@ def with_conflict_target(sql: str, target: str) -> str:
     return sql
 
 
+def explain_format(sql: str) -> str:
+    """Returns the FORMAT of an EXPLAIN. Raises BadRequest."""
+    tokens = tokenize(sql)
+    options = [token.text.strip("'\"") for token in tokens[: _explain_length(tokens)]]
+    found = dict(pairwise(options)).get("format", "text")
+    if found not in ("text", "json", "xml", "yaml"):
+        raise BadRequest(f'unrecognized value for EXPLAIN option "format": "{found:.80}"', sqlstate="22023")
+    return found
+
+
 def asks_to_analyze(sql: str) -> bool:
     """Returns whether an EXPLAIN has the option ANALYZE."""
     tokens = tokenize(sql)
     options = " ".join([token.text for token in tokens[: _explain_length(tokens)]])
     return re.search(r"analy[sz]e(?! '?(false|off|0))", options) is not None
-
-
-def _creates_from_query(lexemes: list[str]) -> bool:
-    depth = 0
-    for lexeme in lexemes if lexemes[:2] == ["create", "table"] else ():
-        depth += (lexeme == "(") - (lexeme == ")")
-        if lexeme == "as" and not depth:
-            return True
-    return False
 
 
 def _one_statement(tokens: list[Token]) -> list[Token]:
@@ -204,8 +205,6 @@ def _explain_length(tokens: list[Token]) -> int:
     if lexemes[0] != "explain" or len(lexemes) < 3:
         return 0
     at = lexemes.index(")") + 1 if lexemes[1] == "(" and ")" in lexemes and lexemes[2] not in ("select", "with") else 1
-    if {"json", "xml", "yaml"} & {lexeme.strip("'") for lexeme in lexemes[:at]}:
-        raise NotSupported("a FORMAT of EXPLAIN other than TEXT")
     while at < len(lexemes) and lexemes[at] in ("analyze", "analyse", "verbose"):
         at += 1
     return min(at, len(tokens) - 1)
@@ -213,7 +212,7 @@ def _explain_length(tokens: list[Token]) -> int:
 
 def _kind(tokens: list[Token], is_explained: bool) -> str:
     head = [token.text for token in tokens[:8]]
-    if is_supported_ddl(head) and not is_explained:
+    if (is_supported_ddl(head) or into_at([token.text for token in tokens])) and not is_explained:
         return DDL
     if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS
@@ -246,8 +245,6 @@ def _number_parameters(sql: str, tokens: list[Token], style: int, edits: list[tu
 def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> tuple[str, ...] | None:
     """Returns the columns of SHARD BY. No index blocks writers, so CONCURRENTLY makes no difference."""
     lexemes = [token.text for token in tokens]
-    if _creates_from_query(lexemes):
-        raise NotSupported("CREATE TABLE AS: create the table, and then use INSERT … SELECT")
     if lexemes[:2] == ["comment", "on"] and lexemes[2] == "rule":
         raise NotSupported(f"COMMENT ON {lexemes[2].upper()}")
     if lexemes[:2] == ["create", "schema"] and {"create", "grant"} & set(lexemes[2:]):

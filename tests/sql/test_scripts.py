@@ -24,6 +24,7 @@ LONG_SCRIPTS = (
     "rare_types",
     "embedded_postgres",
     "not_valid",
+    "materialized",
 )
 SCRIPTS = sorted(Path(__file__).with_name("scripts").glob("*.sql"))
 

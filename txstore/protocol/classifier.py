@@ -7,7 +7,7 @@ Nothing here parses or validates: that is left to PostgreSQL. `tokens` are the t
 from __future__ import annotations
 
 import re
-from itertools import dropwhile, islice, pairwise
+from itertools import accumulate, dropwhile, islice, pairwise
 
 from txstore.protocol.lexer import scan
 
@@ -16,7 +16,7 @@ TRANSACTION_ENDS = ("commit", "end", "rollback", "abort")
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))
 _DML = _WRITES | {"select", "with", "values", "table", "call"}
-_DDL = frozenset(("create", "alter", "drop", "reindex", "truncate", "comment"))
+_DDL = frozenset(("refresh", "create", "alter", "drop", "reindex", "truncate", "comment"))
 _UTILITY = frozenset((
     *TRANSACTION_ENDS, "analyze", "begin", "close", "copy", "deallocate", "declare", "discard", "execute", "fetch",
     "listen", "lock", "move", "notify", "prepare", "release", "reset", "savepoint", "set", "show", "start", "unlisten",
@@ -27,7 +27,8 @@ _OTHER_COMMANDS = frozenset((
     "refresh", "reindex", "revoke", "security", "truncate",
 ))  # fmt: skip
 _LOCKING = frozenset(("for", token) for token in ("update", "share", "no", "key"))
-_NOT_IN_TAGS = ("constraint", "or", "replace", "recursive", "unique", "unlogged")
+_TEMPORARY = ("global", "local", "temp", "temporary")
+_NOT_IN_TAGS = (*_TEMPORARY, "constraint", "or", "replace", "recursive", "unique", "unlogged")
 _MODIFIERS = "or replace|global|local|temp|temporary|unlogged|recursive|unique|constraint|default|trusted|procedural"
 _OBJECTS = (  # those with more than one word
     "access method|event trigger|foreign data wrapper|foreign table|large object|materialized view"
@@ -43,13 +44,15 @@ _TYPE_CHANGE = re.compile(r"alter type .+? ((add|alter|drop|rename) (attribute|v
 _SUPPORTED_DDL = re.compile(
     r"(create (or replace )?(recursive )?view|create (unique )?index|(create|alter|drop) database"
     r"|(create|alter|drop) (table|view|index|sequence)"
+    r"|create (or replace )?(global |local )?temp(orary)? (table|(recursive )?view|sequence)"
+    r"|(create|alter|drop|refresh) materialized view"
     r"|(create( or replace)?|alter|drop) (function|procedure|routine|aggregate|(constraint )?trigger)"
     r"|(create|drop) (extension|collation|text search (configuration|dictionary))"
     r"|alter text search configuration (\S+ \. )?\S+ (add|alter|drop)"
     r"|alter domain|alter schema .+ rename|alter type (\S+ \. )?\S+ (rename|set schema)|reindex (table|index)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
 )
-_MAY_WRITE = re.compile(r"\b(for|nextval|setval|pg_notify)\b", re.I)
+_MAY_WRITE = re.compile(r"\b(for|nextval|setval|into|pg_notify)\b", re.I)
 
 
 def classify(tokens: list[str]) -> tuple[str, str]:
@@ -60,7 +63,11 @@ def classify(tokens: list[str]) -> tuple[str, str]:
         return READ, "EXPLAIN" if first == "explain" else "SET CONSTRAINTS"
     if first in _UTILITY:
         return UTILITY, first.upper()
+    if into_at(tokens) or (first == "create" and _is_table_from_query(tokens)):
+        return DDL, "CREATE TABLE AS"
     if first in _DDL:
+        if tokens[1:3] == ["materialized", "view"]:
+            return DDL, f"{first.upper()} MATERIALIZED VIEW"
         if tokens[1:3] == ["text", "search"]:
             return DDL, " ".join(tokens[:4])[:40].upper()
         kind = next((each for each in tokens[1:] if each not in _NOT_IN_TAGS), "")
@@ -75,6 +82,32 @@ def classify(tokens: list[str]) -> tuple[str, str]:
         if op == "with" and depth == 0 and token in (*_WRITES, "select") and before not in ("with", ",", "recursive"):
             op, writes = token, writes or token in _WRITES
     return WRITE if writes else READ, "INSERT 0" if op == "insert" else op.upper() if op in _WRITES else "SELECT"
+
+
+def outer_tokens(tokens: list[str]) -> list[int]:
+    """Returns the positions of the tokens that are not within parentheses."""
+    depths = accumulate([(token == "(") - (token == ")") for token in tokens])
+    return [at for at, depth in enumerate(depths) if depth == 0]
+
+
+def into_at(tokens: list[str]) -> int:
+    """Returns the position of the INTO in SELECT INTO, or 0."""
+    if tokens[0] not in ("select", "with") or "into" not in tokens:
+        return 0
+    others = ("insert", "merge", "as", ".")
+    return next((at for at in outer_tokens(tokens) if tokens[at] == "into" and tokens[at - 1] not in others), 0)
+
+
+def _is_table_from_query(tokens: list[str]) -> bool:
+    kind = next((each for each in tokens[1:4] if each not in _NOT_IN_TAGS), "")
+    return kind == "table" and "as" in tokens and any(tokens[at] == "as" for at in outer_tokens(tokens))
+
+
+def creates_temporary(tokens: list[str]) -> bool:
+    """Returns whether DDL may create a temporary object."""
+    head = tokens[(at := into_at(tokens)) : at + 12]
+    is_marked = any(one in ("create", "replace", "into") and two in _TEMPORARY for one, two in pairwise(head))
+    return is_marked or any(each.strip('"') == "pg_temp" for each in head)
 
 
 def command_name(tokens: list[str]) -> str:
@@ -104,6 +137,10 @@ def is_truncate(sql: str) -> bool:
     return _first_tokens(sql, 1, skipping=";") == ["truncate"]
 
 
+def is_refresh(sql: str) -> bool:
+    return _first_tokens(sql, 1, skipping=";") == ["refresh"]
+
+
 def is_transaction_boundary(sql: str) -> bool:
     """Returns whether the first statement of a text starts, prepares or ends a transaction."""
     match _first_tokens(sql, 3, skipping=";"):
@@ -120,7 +157,9 @@ def is_plain_select(sql: str) -> bool:
     if sql[:6].lower() != "select":
         return False
     lower = sql.lower()  # these searches are faster than the pattern
-    return ("for" not in lower and "val" not in lower and "notify" not in lower) or _MAY_WRITE.search(sql) is None
+    return (
+        "for" not in lower and "val" not in lower and "notify" not in lower and "into" not in lower
+    ) or _MAY_WRITE.search(sql) is None
 
 
 def _first_tokens(sql: str, count: int, skipping: str) -> list[str]:

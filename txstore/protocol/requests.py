@@ -88,6 +88,8 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     search_path: tuple[str, ...] = ("public",)  # the names of schemas, with the user's name in place of "$user"
     checks_bodies: bool = True  # the setting check_function_bodies
     thresholds: tuple[tuple[str, str], ...] = ()  # those of TRIGRAM_THRESHOLDS that the session has changed
+    temp_schema: str = ""  # that of the SQL session, which is also on the search path (temporary.py)
+    refilled: str = ""  # the statement may write the materialized view with this SQL name; "*" stands for all
 
 
 DEFAULT_CONTEXT = StatementContext()
@@ -210,6 +212,7 @@ class Result(msgspec.Struct, array_like=True):
     next: bytes = b""
     description: Description | None = None
     effects: list[Effect] = []  # only for a statement with a `session`
+    tag: str = ""  # replaces the command tag that follows from the text
 
 
 Results = Any

@@ -12,6 +12,7 @@ from nodes.core.engine import Engine
 from nodes.sql.databases import database_def, find_database
 from nodes.sql.feed import Lineage
 from nodes.sql.schema import CATALOG_TABLE, TABLE, TableDef
+from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 
 
@@ -92,7 +93,7 @@ class Catalog:
     def user_tables(self) -> dict[str, TableDef]:
         """Returns the users' tables in bytewise order of their names. Sorts them at most once per catalog version."""
         if self._engine is not None and self._user_tables[0] != self.version:
-            tables = [each for each in self.objects if each.kind == TABLE]
+            tables = [each for each in self.objects if each.kind == TABLE and not temporary.schema_of(each.name)]
             self._user_tables = (
                 self.version,
                 {table.name: table for table in sorted(tables, key=lambda table: table.name)},

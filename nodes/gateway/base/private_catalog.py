@@ -42,6 +42,10 @@ class PrivateCatalog:
     def table_of(self, table: int) -> TableDef | None:
         return self._changed[table] if table in self._changed else self._committed.table_of(table)
 
+    @property
+    def own_entries(self) -> list[TableDef]:
+        return list(self._named.values())
+
     def after(self, change: Change) -> PrivateCatalog:
         """Returns the catalog with one more change. Raises TooLarge."""
         found = PrivateCatalog(self._committed)

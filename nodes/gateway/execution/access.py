@@ -24,6 +24,7 @@ from nodes.sql.gather.reads import FragmentsByShard
 from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
 from txstore.protocol.effects import NOTIFY, Effect
+from txstore.protocol.requests import StatementContext
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # No table has the id 0. A shard refuses this step, and does so only after a read index
@@ -103,6 +104,7 @@ class LockingAccess:
         # The states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
         self.sequences: dict[int, dict[int, SequenceState]] = {}
         self.returns_effects = False  # an SQL session keeps them itself (effects.py)
+        self.temp_context: StatementContext | None = None  # for ON COMMIT, if its session has a temporary schema
         self.sender = 0, ""  # the process id and the database of its notifications
         # The following are replaced, never modified, so that a savepoint can keep them.
         self.effects: list[Effect] = []
@@ -212,8 +214,13 @@ class LockingAccess:
         self.deferred, self._modes, self.written, self.catalog, self.effects = self._saved[name]
 
     @property
-    def notifies(self) -> bool:
-        return any(each.kind == NOTIFY for each in self.effects)
+    def has_last_writes(self) -> bool:
+        """Returns whether the gateway may have to write something before the commit (effects.py)."""
+        return self.temp_context is not None or any(each.kind == NOTIFY for each in self.effects)
+
+    def note_context(self, context: StatementContext) -> None:
+        if context.temp_schema:
+            self.temp_context = StatementContext(database=context.database, temp_schema=context.temp_schema)
 
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
         """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""

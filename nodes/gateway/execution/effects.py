@@ -13,6 +13,7 @@ from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.schema_changes import SchemaChanger
 from nodes.gateway.execution.services import Services
 from nodes.sql.plan import GatherStatement
+from nodes.sql.schema import DELETE_ROWS
 from txstore.errors import BadRequest
 from txstore.protocol import notifications
 from txstore.protocol.effects import NOTIFY, Effect, compacted
@@ -63,6 +64,18 @@ async def notifying_statements(gateway: Services, access: LockingAccess, deadlin
         await run_internal_txn(gateway, 0, deadline, create_table, access.session.priority)
     pid, database = access.sender
     return notifications.notify_statements(-1 - gateway.host.rng.randrange(notifications.SLOTS), pid, database, sent)
+
+
+def emptying_statements(gateway: Services, access: LockingAccess) -> list[Statement]:
+    """Returns the statement for ON COMMIT DELETE ROWS, if such a table may have rows."""
+    private, context = access.catalog, access.temp_context
+    if context is None:
+        return []
+    tables = [gateway.catalog.table_of(id) if private is None else private.table_of(id) for _, id in access.written]
+    tables += [] if private is None else private.own_entries
+    names = sorted({each.sql_name for each in tables if each is not None and each.on_commit == DELETE_ROWS})
+    others = ", ".join([f"d{at} AS (DELETE FROM {name})" for at, name in enumerate(names[1:])])
+    return [Statement(f"{others and 'WITH '}{others} DELETE FROM {name}", context=context) for name in names[:1]]
 
 
 def _notified(access: LockingAccess) -> list[tuple[str, str]]:

@@ -22,7 +22,7 @@ from nodes.gateway.execution.access import (
     ShardAccess,
     SnapshotAccess,
 )
-from nodes.gateway.execution.effects import notifying_statements
+from nodes.gateway.execution.effects import emptying_statements, notifying_statements
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, SnapshotSearchExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
@@ -105,7 +105,7 @@ class Executor:
                 self._gateway.statistics.record_access(
                     [(int(shard[1:]), each) for (_, shard), each in reads.touched.items()]
                 )
-                return [explain.gathered(reads, result) if bound.is_explained else result]
+                return [explain.gathered(reads, bound, result) if bound.is_explained else result]
             self._gateway.statistics.record_access(bound.fragments.items())
         if bound.is_explained:
             return [await explain.direct(reads, bound, self._on_shards)]
@@ -123,6 +123,7 @@ class Executor:
         access = self._access
         assert isinstance(access, LockingAccess), "only steps can be undone"
         access.session.lock_timeout_ms = statements[0].lock_timeout_ms
+        access.note_context(statements[0].context)
         work = partial(self._plan_and_run, access, statements, now_us, on_planned, bounds)
         try:
             return await access.as_statement(work, self._deadline)
@@ -193,7 +194,7 @@ class Executor:
         preparing = PreparingAccess(access)
         reads = ShardReads(self._gateway.statements, preparing, self._user, self._deadline)
         with suppress(StalePlan, StoreError):
-            if not conditions and not access.notifies and await reads.pass_in_one_round(access.deferred):
+            if not conditions and not access.has_last_writes and await reads.pass_in_one_round(access.deferred):
                 return
         if preparing.has_run:
             await access.unprepare(self._deadline)
@@ -209,7 +210,8 @@ class Executor:
             await access.with_verified_errors(checking, self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing
             raise table_changed() from None
-        if last := await notifying_statements(self._gateway, access, self._deadline):
+        notifying = await notifying_statements(self._gateway, access, self._deadline)
+        for last in filter(None, [emptying_statements(self._gateway, access), notifying]):
             await self.run_with_locks(last, now_us, lambda bounds: None)
         try:
             if conditions:

@@ -1,11 +1,16 @@
 """Writes the result of EXPLAIN: what each shard was asked, what was gathered, and what PostgreSQL did with it.
 
 EXPLAIN runs a SELECT. For a write it gathers the rows and evaluates the statement, but changes nothing.
+The formats other than TEXT have PostgreSQL's shape. Their top node is a custom scan with these `Steps`, and with
+PostgreSQL's plan below it. Tools take its `Plan Rows` for the size of the result, so that is the true number.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
+from html import escape
+from typing import Any
 
 import msgspec
 
@@ -13,12 +18,13 @@ from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.sql.plan import EXPLAIN_COLUMNS, BoundStatement
 from nodes.sql.schema import Fragment
+from nodes.sql.values import types
 from txstore.protocol.requests import Result
 
 MAX_LINES, MAX_CHARACTERS = 500, 300
 
 
-def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
+def gathered(reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -> Result:
     lines = []
     for read_plan, batches, micros in reads.log or ():
         size = sum(len(batch.packed) for batch in batches)
@@ -29,7 +35,12 @@ def gathered(reads: ShardReads, evaluated: msgspec.Raw) -> Result:
             conditions = [_condition_text(each, read_plan.limit > 0) for each in fragments]
             lines.append(f"  {shard}: {'; '.join(conditions)} (rows={count})")
     rows = msgspec.msgpack.decode(evaluated, type=Result).rows
-    return _result([*lines[:MAX_LINES], f"PostgreSQL evaluates {reads.source}", *(f"  {line}" for (line,) in rows)])
+    lines = [*lines[:MAX_LINES], f"PostgreSQL evaluates {reads.source}"]
+    if bound.explain_format == "text":
+        return _result([*lines, *(f"  {line}" for (line,) in rows)])
+    (found,) = msgspec.json.decode(rows[0][0])
+    time_ms = found["Execution Time"] + sum([micros for _, _, micros in reads.log or ()]) / 1000
+    return _document(bound, lines, int(found["Plan"]["Actual Rows"]), time_ms, [found["Plan"]])
 
 
 async def direct(
@@ -37,17 +48,22 @@ async def direct(
 ) -> Result:
     """Explains a statement that the shards run themselves."""
     counts, title = {}, f"The shards run the {bound.kind.upper()}"
+    time_ms = 0.0
     if all(fragment.snapshot_sql for fragment in bound.fragments.values()):
         begun = reads.statements.clock_us()
         rows = await run([bound])
         counts = {shard: f" (rows={decoded(each)[0].row_count})" for shard, each in rows.items()}
-        title += f" (time={(reads.statements.clock_us() - begun) / 1000:.3f} ms)"
+        time_ms = (reads.statements.clock_us() - begun) / 1000
+        title += f" (time={time_ms:.3f} ms)"
+        if bound.explain_format != "text":  # this counts the rows
+            await reads.statements.merge([bound], rows, reads.user, reads.deadline)
     lines = [
         f"  s{shard}: {_short(each.sql)}{counts.get(f's{shard}', '')}"
         for shard, each in sorted(bound.fragments.items())
     ]
     merge = [f"The gateway merges their rows: {_short(bound.merge.sql)}"] if bound.merge.sql else []
-    return _result([title, *lines, *merge])
+    lines = [title, *lines, *merge]
+    return _result(lines) if bound.explain_format == "text" else _document(bound, lines, bound.row_count, time_ms, [])
 
 
 def _condition_text(fragment: Fragment, has_limit: bool) -> str:
@@ -62,4 +78,31 @@ def _short(sql: str) -> str:
 
 
 def _result(lines: list[str]) -> Result:
-    return Result(list(EXPLAIN_COLUMNS), [[line] for line in lines], len(lines))
+    return Result(list(EXPLAIN_COLUMNS["text"]), [[line] for line in lines], len(lines))
+
+
+def _document(bound: BoundStatement, steps: list[str], rows: int, time_ms: float, plans: list[Any]) -> Result:
+    top: dict[str, Any] = {"Node Type": "Custom Scan", "Custom Plan Provider": "txstore", "Plan Rows": rows}
+    top |= {key: plans[0][key] if plans else 0 for key in ("Startup Cost", "Total Cost", "Plan Width")}
+    top |= {"Actual Startup Time": time_ms, "Actual Total Time": time_ms, "Actual Rows": rows, "Actual Loops": 1}
+    top["Steps"] = steps
+    if plans:
+        top["Plans"] = [{"Parent Relationship": "Outer", **each} for each in plans]
+    query = {"Plan": top, "Execution Time": time_ms}
+    if bound.explain_format == "xml":
+        text = f'<explain xmlns="http://www.postgresql.org/2009/explain">{_xml("Query", query)}</explain>'
+    else:  # JSON is YAML too
+        text = msgspec.json.format(msgspec.json.encode([query])).decode()
+    (column,) = EXPLAIN_COLUMNS[bound.explain_format]
+    return Result([column], [[text if bound.as_text else types.result_parser(column.type)(text)]], 1)
+
+
+def _xml(key: str, value: Any) -> str:
+    if isinstance(value, dict):
+        content = "".join([_xml(name, each) for name, each in value.items()])
+    elif isinstance(value, list):
+        content = "".join([_xml("Plan" if key == "Plans" else "Item", each) for each in value])
+    else:
+        content = escape(value if isinstance(value, str) else msgspec.json.encode(value).decode())
+    tag = re.sub(r"\W", "-", key)
+    return f"<{tag}>{content}</{tag}>"

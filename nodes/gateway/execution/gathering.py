@@ -378,6 +378,7 @@ class GatherExecutor:
         work.as_json = bound.from_json and is_last and not bound.is_explained
         work.as_text = bound.as_text
         work.is_dry_run, work.explains = bound.is_explained, explains
+        work.explain_format = bound.explain_format
         work.earlier_effects = earlier_effects(self._reads.access) + self._page_effects
         work.catalog_ts, work.user = self._catalog_ts, self._reads.user
         if isinstance(access := self._reads.access, LockingAccess) and access.catalog is not None:

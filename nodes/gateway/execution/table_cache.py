@@ -93,7 +93,7 @@ class TableCache:
             self.record_large_read(bound.text, [table], user)
 
     def record_large_read(self, text: str, tables: list[TableDef], user: int) -> None:
-        if any(each.id == CATALOG_TABLE for each in tables):
+        if any(each.id == CATALOG_TABLE or each.is_materialized_view for each in tables):
             return
         self._texts[hash(text)] = None
         if len(self._texts) > MAX_TEXTS:

@@ -11,13 +11,16 @@ and `s0` is locked only for moments. Savepoints and aborts undo the spills like 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.private_catalog import PrivateCatalog
 from nodes.gateway.execution.access import NO_OP, LockingAccess
+from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
 from nodes.gateway.execution.schema_changes import SchemaChanger, wait_for_catalog
 from nodes.gateway.execution.sequences import TxnSequences
@@ -25,9 +28,20 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import decoded
 from nodes.sql.ddl import truncation
 from nodes.sql.ddl.passes import TablePass
-from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, catalog_fragments
+from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, Fill, catalog_fragments
 from nodes.sql.gather.constraints import ConstraintCheck
-from nodes.sql.schema import SEQUENCE, Change, Fragment, Lock, SequenceState, TableDef, as_change
+from nodes.sql.plan import BoundStatement
+from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.schema import (
+    DROP,
+    SEQUENCE,
+    Change,
+    Fragment,
+    Lock,
+    SequenceState,
+    TableDef,
+    as_change,
+)
 from nodes.sql.sequences import shard_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 from txstore.protocol.classifier import is_truncate
@@ -36,6 +50,7 @@ from txstore.protocol.workload import COORDINATION_TABLES
 
 MIN_SPARE = 8  # a statement that finds too few versions is planned twice
 MIN_RESERVED = 32  # versions; each further range of a transaction has twice as many as it has used
+SAVEPOINT = "ddl".ljust(64)  # no client can use so long a name
 
 
 class TransactionalDdl:
@@ -47,6 +62,7 @@ class TransactionalDdl:
         self.sequences = TxnSequences(gateway.sequences, access, gateway.host.shards)
         self.last_version = self.reserved = 0
         self._used = 0
+        self.on_planned: Callable[[list[BoundStatement]], None] = partial(refuse_locks_on_system_tables, user=user)
 
     @property
     def catalog(self) -> PrivateCatalog:
@@ -58,20 +74,38 @@ class TransactionalDdl:
         return {table for _, table in self.access.written}
 
     async def run(self, statements: list[Statement], now_us: int, deadline: int) -> Results:
-        """After an error, the transaction must go back to a savepoint."""
-        if self.reserved - self.last_version < MIN_SPARE and not is_truncate(statements[0].sql):
+        results: list[Result] = []
+        with self.access.atomic(SAVEPOINT):  # a query that needs an advisory lock comes again
+            for number, statement in enumerate(statements):
+                try:
+                    fill = await self._change(statement, now_us, deadline)
+                    results.append(Result() if fill is None else await self._fill(statement, fill, now_us, deadline))
+                except StoreError as error:
+                    error.info.statement = number
+                    raise
+        return results
+
+    async def _change(self, statement: Statement, now_us: int, deadline: int) -> Fill | None:
+        if self.reserved - self.last_version < MIN_SPARE and not is_truncate(statement.sql):
             await self.reserve(MIN_SPARE, deadline)
+        self.access.note_context(statement.context)
         written = self.access.written
-        for number, statement in enumerate(statements):
-            changer = _TxnSchemaChanger(self, statement, deadline, statement.now_us or now_us)
-            try:
-                await changer.run(await self.access.with_verified_errors(changer.plan(), deadline), self.access)
-            except StoreError as error:
-                error.info.statement = number
-                raise
-            written |= changer.deleted
-        self.access.written = written
-        return [Result() for _ in statements]
+        changer = _TxnSchemaChanger(self, statement, deadline, statement.now_us or now_us)
+        await changer.run(await self.access.with_verified_errors(changer.plan(), deadline), self.access)
+        self.access.written = written | changer.deleted
+        return changer.fill
+
+    async def _fill(self, statement: Statement, fill: Fill, now_us: int, deadline: int) -> Result:
+        """Gives a table or a materialized view the rows of its query (decision 023)."""
+        if fill.before:
+            await self._change(replace(statement, sql=fill.before), now_us, deadline)
+        insert = replace(statement, sql=fill.insert, context=fill.context, is_internal=False)
+        executor = Executor(self.gateway, self.access, self.user, deadline)
+        results = await executor.run_with_locks([insert], now_us, self.on_planned)
+        (result,) = msgspec.msgpack.decode(msgspec.msgpack.encode(results), type=list[Result])
+        if fill.after:
+            await self._change(replace(statement, sql=fill.after), now_us, deadline)
+        return replace(result, tag=f"SELECT {result.row_count}") if fill.is_new_table else replace(result, row_count=0)
 
     async def reserve(self, needed: int, deadline: int) -> None:
         count, ends = max(needed, MIN_RESERVED, 2 * self._used), list[int]()
@@ -99,6 +133,9 @@ class TransactionalDdl:
 
     async def before_commit(self, deadline: int) -> None:
         """Runs the transaction's last steps."""
+        names = ", ".join([each.sql_name for each in self.catalog.own_entries if each.on_commit == DROP])
+        if names and (context := self.access.temp_context) is not None:
+            await self._change(Statement(f"DROP TABLE {names} CASCADE", context=context), 0, deadline)
         if parts := self.sequences.writes(self.catalog.table_of):
             try:
                 await self.access.run(parts, deadline)
@@ -128,6 +165,7 @@ class _TxnSchemaChanger(SchemaChanger):
         # Not even a library may keep a reserved name locked for its user.
         super().__init__(txn.gateway, [replace(statement, is_internal=False)], txn.user, deadline, now_us)
         self._txn = txn
+        self.fill: Fill | None = None  # of its last plan
         self._sequences = txn.sequences
         self._request.empty_tables = txn.catalog.empty_tables(txn.written)
         self._request.may_delete = True
@@ -140,6 +178,7 @@ class _TxnSchemaChanger(SchemaChanger):
         return await super().plan(is_current)
 
     async def _advance(self, change: DdlPlan, access: LockingAccess) -> bool:
+        self.fill = change.fill
         if change.truncated:
             return await self._truncate(change, access)
         txn, fragment = self._txn, change.commit.broadcast or NO_OP

@@ -73,6 +73,12 @@ CREATE FUNCTION pg_catalog.txstore_role() RETURNS name STABLE LANGUAGE sql
 DO $$ DECLARE name text; each record; arguments text[]; BEGIN
     CALL txstore_replace('current_database()',
         $b$RETURN (SELECT facts ->> 'datname' FROM txstore_databases WHERE (facts -> 'is_current')::bool)$b$);
+    CALL txstore_replace('pg_my_temp_schema()', $b$RETURN coalesce(to_regnamespace(txstore_session() ->> 'temp')::oid, 0)$b$);
+    CALL txstore_replace('pg_is_other_temp_schema(oid)',
+        $b$RETURN $1::regnamespace::text LIKE 'pg\_temp%' AND $1 <> pg_my_temp_schema()$b$);
+    CALL txstore_replace('current_schemas(bool)', $b$RETURN ARRAY(SELECT s FROM unnest(txstore_real_current_schemas($1)) AS s
+        WHERE $1 OR s !~ '^pg_temp' OR txstore_session() -> 'settings' ->> 'search_path' ~ 'pg_temp')$b$);
+    CALL txstore_replace('"current_schema"()', 'RETURN (current_schemas(false))[1]');
     CALL txstore_replace('pg_backend_pid()', $b$RETURN txstore_fact('pid', 'pg_backend_pid')$b$);
     CALL txstore_replace('pg_client_encoding()', $b$RETURN current_setting('client_encoding')$b$);
     FOREACH name IN ARRAY '{current_user, session_user, getpgusername}'::text[] LOOP
@@ -438,7 +444,7 @@ END $$;
 
 CREATE VIEW pg_catalog.txstore_objects (id, kind, schema, word, owner) AS
     SELECT o.id, o.kind, nspname, o.word, o.owner FROM (
-        SELECT oid, CASE relkind WHEN 'r' THEN 'table' WHEN 'i' THEN 'index' WHEN 'S' THEN 'sequence'
+        SELECT oid, CASE relkind WHEN 'r' THEN 'table' WHEN 'm' THEN 'table' WHEN 'i' THEN 'index' WHEN 'S' THEN 'sequence'
             WHEN 'v' THEN 'view' ELSE 'other' END, relnamespace, relname,
             (SELECT indrelid FROM pg_index WHERE indexrelid = pg_class.oid)
         FROM pg_class WHERE oid >= 16384 AND relkind <> 'c'
@@ -550,8 +556,12 @@ DECLARE name text := id::regclass; BEGIN
 IF kind = 'table' THEN RETURN (
     SELECT json_build_object('sql_name', name, 'file', relfilenode::int8, 'columns', txstore_columns(id),
         'needs', txstore_needs(id),
+        'query', CASE relkind WHEN 'm' THEN rtrim(pg_get_viewdef(id), ';') ELSE '' END, 'is_populated', relispopulated,
         'refused', CASE WHEN relhassubclass OR relispartition OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = id)
             THEN 'inheritance' WHEN relrowsecurity OR relforcerowsecurity THEN 'row security'
+            WHEN relkind = 'm' AND EXISTS (SELECT FROM pg_attribute JOIN pg_type AS t ON atttypid IN (t.oid, typarray)
+                JOIN pg_class AS c ON c.oid = typrelid WHERE attrelid = id AND c.relkind <> 'c')
+                THEN 'the row type of a table or a view as the type of a column: use CREATE TYPE'
             WHEN reloftype <> 0 THEN 'a typed table'
             WHEN relpersistence = 't' THEN 'a temporary table' WHEN relpersistence = 'u' THEN 'SET UNLOGGED'
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
@@ -565,7 +575,8 @@ IF kind = 'table' THEN RETURN (
             'is_validated', convalidated, 'sql', format('CONSTRAINT %I CHECK (%s)%s', conname, pg_get_expr(conbin, conrelid),
                 CASE WHEN connoinherit THEN ' NO INHERIT' END)) ORDER BY conname), '[]')
             FROM pg_constraint WHERE conrelid = id AND (contype = 'c' OR contype = 'n' AND NOT convalidated)),
-        'script', txstore_comment('TABLE ' || name, obj_description(id, 'pg_class')) || txstore_statistics(id, kind) || concat(
+        'script', txstore_comment(CASE relkind WHEN 'm' THEN 'MATERIALIZED VIEW ' ELSE 'TABLE ' END || name,
+                obj_description(id, 'pg_class')) || txstore_statistics(id, kind) || concat(
             '; ALTER TABLE ' || name || ' REPLICA IDENTITY ' || CASE relreplident WHEN 'f' THEN 'FULL' WHEN 'n' THEN 'NOTHING' END) || (
             SELECT coalesce(string_agg(concat(CASE WHEN NOT convalidated
                 THEN format('; ALTER TABLE %s ADD CONSTRAINT %I %s', name, conname, pg_get_constraintdef(c.oid)) END,

@@ -22,6 +22,7 @@ from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlR
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import SEQUENCE, SHARED_KINDS, TABLE, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest, NotSupported, TooLarge
+from txstore.protocol import temporary
 from txstore.protocol.database_commands import COMMENT, CREATE, DROP, RENAME, SET, DatabaseCommand
 from txstore.protocol.namespaces import BUILT_IN, local_name, marker_name, namespace_of, new_namespace
 
@@ -147,7 +148,9 @@ def _marker(database: TableDef, job_id: str) -> TableDef:
 def _contents(entries: Catalog, namespace: str) -> list[TableDef]:
     """Leaves out what belongs to the store, to a session, or to a running schema change."""
     found = [each for each in entries.by_name.values() if namespace_of(each.name) == namespace]
-    others = [each for each in found if each.job_id or each.name.startswith((RESERVED_PREFIX, f"{namespace}pg_temp_"))]
+    others = [
+        each for each in found if each.job_id or each.name.startswith(RESERVED_PREFIX) or temporary.schema_of(each.name)
+    ]
     skipped = {each.id for each in closure(others, entries.dependents)}
     kept = [each for each in found if each.id not in skipped and each.kind not in SHARED_KINDS]
     return sorted(kept, key=lambda each: each.id)

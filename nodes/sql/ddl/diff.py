@@ -16,7 +16,8 @@ from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNam
 from nodes.sql.schema import SequenceState
 from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
-from txstore.protocol.classifier import is_truncate
+from txstore.protocol import temporary
+from txstore.protocol.classifier import is_refresh, is_truncate
 
 Objects = dict[str, PgObject]  # by their ids in the embedded database
 
@@ -68,7 +69,8 @@ class SchemaDiff:
         self.relabelled = self._users(_renames_label)  # rows hold an enum's labels as texts
         self.constrained = self._users(lambda old, new: not set(old.constraints).issuperset(new.constraints))
         self.copied: list[str] = []
-        self.truncates = _truncates(self.statements)
+        self.truncates = _truncates(self.statements) or all(map(is_refresh, self.statements))
+        _refuse_mixed_lifetimes(self.before, self.after)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         _refuse_changed_search(self.before, self.after)
         self._mapped = {id: self._table(id) for id in self.of_kind(schema.TABLE)}
@@ -301,6 +303,25 @@ def _refuse_changed_search(before: Objects, after: Objects) -> None:
                     raise NotSupported(f'changing a {old.kind} that "{each.short_name}" uses: create a new one')
 
 
+def _refuse_mixed_lifetimes(before: Objects, after: Objects) -> None:
+    """Nothing that lasts may need a temporary object, which backups leave out."""
+    for id, each in after.items():
+        own = temporary.schema_of(each.name)
+        needed = {temporary.schema_of(name) for name in each.dependency_names}
+        emptied = [str(table) in after and after[str(table)].on_commit == schema.DELETE_ROWS for table in each.tables]
+        if id in before and temporary.schema_of(before[id].name) != own:
+            raise NotSupported("cannot move objects into or out of temporary schemas")
+        if each.kind == schema.FOREIGN_KEY and needed != {own}:
+            kind = "temporary" if own else "permanent"
+            raise BadRequest(f"constraints on {kind} tables may reference only {kind} tables", sqlstate="42P16")
+        if needed - {"", own}:
+            raise NotSupported(f'"{each.short_name}" needs a temporary object, but is not temporary: write CREATE TEMP')
+        if each.kind == schema.FOREIGN_KEY and emptied == [False, True]:
+            raise NotSupported("unsupported ON COMMIT and foreign key combination")
+        if each.kind == schema.TRIGGER and any(emptied):
+            raise NotSupported("a trigger on a table with ON COMMIT DELETE ROWS")
+
+
 def _truncates(statements: Sequence[str]) -> bool:
     kinds = set(map(is_truncate, statements))
     if len(kinds) > 1:
@@ -329,8 +350,10 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
                 raise NotSupported(feature)
         if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
-        if each.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN) and relations.intersection(
-            each.dependency_names
+        if (
+            each.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN)
+            and not each.query
+            and relations.intersection(each.dependency_names)
         ):  # stored values could not follow
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
     if len({each.name for each in objects.values()}) < len(objects):

@@ -108,6 +108,9 @@ class PgObject(msgspec.Struct):
     filenode: int = msgspec.field(default=0, name="file")
     columns: list[PgColumn] = []
     checks: list[PgCheck] = []
+    query: str = ""  # of a materialized view
+    is_populated: bool = True
+    on_commit: str = ""  # PostgreSQL does not know this one
     # indexes; one that may refuse a value has its definition from the word `using` on
     using: str = ""
     keys: list[PgIndexKey] = []
@@ -186,12 +189,22 @@ def table(obj: PgObject, key: list[int], previous: MappedTable | None, names: Ty
     primary_key = tuple([positions[number] for number in key]) or (0,)
     validated = [each.sql for each in obj.checks if each.is_validated]
     parts = ", ".join([*(each.sql for each in obj.columns), *validated])
-    script = f"CREATE TABLE {obj.sql_name} ({parts}){obj.script}{''.join(c.comment for c in obj.columns)}"
-    mapped = MappedTable(replace(entry(obj), columns=tuple(columns), primary_key=primary_key, script=script), positions)
+    rest = obj.script + "".join([each.comment for each in obj.columns])
+    found = entry(obj, schema.OnCommitDef(obj.on_commit) if obj.on_commit else None)
+    script = f"CREATE TABLE {obj.sql_name} ({parts}){rest}"
+    if obj.query:
+        found = entry(obj, schema.MaterializedViewDef(obj.is_populated))
+        script = f"CREATE MATERIALIZED VIEW {obj.sql_name} AS {obj.query} WITH NO DATA{rest}{refresh_sql(found)}"
+    mapped = MappedTable(replace(found, columns=tuple(columns), primary_key=primary_key, script=script), positions)
     checks = [
         schema.CheckDef(each.name, _check(mapped, each.tree, names) if each.is_validated else "") for each in obj.checks
     ]
     return MappedTable(replace(mapped.table, checks=tuple(checks)), positions)
+
+
+def refresh_sql(view: schema.TableDef) -> str:
+    """Returns the end of the script of a materialized view that is populated, or else ""."""
+    return f"; REFRESH MATERIALIZED VIEW {view.sql_name}" if view.detail == schema.MaterializedViewDef(True) else ""
 
 
 def _dropped(column: schema.ColumnDef) -> schema.ColumnDef:

@@ -182,6 +182,16 @@ class DdlRequest(msgspec.Struct, array_like=True):
     may_delete: bool = False  # a TRUNCATE may be planned as in truncation.py
 
 
+class Fill(msgspec.Struct, array_like=True):
+    """After a change, this `insert` runs in its `context`, between the DDL `before` and `after` if there is any."""
+
+    insert: str
+    context: StatementContext
+    is_new_table: bool
+    before: str = ""
+    after: str = ""
+
+
 class DdlPlan(msgspec.Struct, array_like=True):
     """If it `needs_staging`, `commit` only creates the staged entries, and the request is planned again afterwards.
     Otherwise the `passes` come first, and `commit` completes the change. `changed` has the names of all entries
@@ -197,6 +207,8 @@ class DdlPlan(msgspec.Struct, array_like=True):
     copies: list[tuple[int, int]] = []  # the ids of a template's entries, and of those that get their rows first
     needs_clean_up: bool = False  # the request has staged entries even after the commit
     truncated: list[IndexedTable] = []  # the request only deletes their rows
+    needs_transaction: bool = False  # the statements must be planned one by one, in a private catalog
+    fill: Fill | None = None
 
 
 def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames) -> DdlPlan:

@@ -27,7 +27,7 @@ FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = relnamespace
     LEFT JOIN pg_sequence ON pg_basetype(atttypid) IN ('int2', 'int4', 'int8') AND seqrelid = to_regclass(coalesce(
         replace(substring(pg_get_expr(adbin, adrelid) FROM '^nextval\(''(.*)''::regclass\)$'), '''''', ''''),
         pg_get_serial_sequence(c.oid::regclass::text, attname)))
-WHERE relkind IN ('r', 'v') AND nspname NOT IN ('pg_catalog', 'information_schema')
+WHERE relkind IN ('r', 'v', 'm') AND nspname NOT IN ('pg_catalog', 'information_schema')
     AND CASE nspname WHEN 'public' THEN '' ELSE nspname || '.' END || relname = $1::text
 ORDER BY attnum"""
 

@@ -15,7 +15,7 @@ from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
 
 MAX_NAME_BYTES = 63
-_BEFORE_NAME = ("table", "index", "sequence", "constraint", "on")
+_BEFORE_NAME = ("table", "view", "index", "sequence", "constraint", "on")
 
 
 def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[list[SchemaObject], list[SchemaObject]]:

@@ -5,6 +5,7 @@ from graphlib import TopologicalSorter
 
 from psycopg.sql import Identifier
 
+from txstore.protocol import temporary
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import DefinitionVersion
@@ -28,17 +29,25 @@ Requests = list[list[str]]
 
 
 def user_definitions(definitions: list[SchemaObject]) -> list[SchemaObject]:
-    """Leaves out txstore's own tables, and whatever needs them."""
+    """Leaves out txstore's own tables, temporary objects, and whatever needs them."""
     internal: set[str] = set()
     for each in _in_dependency_order(definitions):
-        if each.name.startswith(_INTERNAL_TABLES) or internal.intersection(each.needs):
+        if (
+            each.name.startswith(_INTERNAL_TABLES)
+            or temporary.schema_of(each.name)
+            or internal.intersection(each.needs)
+        ):
             internal.add(each.name)
     return [each for each in definitions if each.name not in internal]
 
 
 def has_saved_rows(each: SchemaObject) -> bool:
     """A restore builds the indexes again."""
-    return each.kind in (TABLE, SEQUENCE) and not each.name.startswith(_INTERNAL_TABLES)
+    return (
+        each.kind in (TABLE, SEQUENCE)
+        and not temporary.schema_of(each.name)
+        and not each.name.startswith(_INTERNAL_TABLES)
+    )
 
 
 def is_system(each: SchemaObject) -> bool:

@@ -10,7 +10,7 @@ from sys import getsizeof
 from typing import NamedTuple
 
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
-from txstore.protocol.classifier import DDL, READ, UTILITY, classify, locks_rows
+from txstore.protocol.classifier import DDL, READ, UTILITY, classify, creates_temporary, locks_rows
 from txstore.protocol.lexer import Token, is_long_string, name, split_statements, tokenize
 from txstore.server.pgwire.errors import sql_error
 
@@ -54,6 +54,7 @@ class SqlCommand(NamedTuple):
     literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
     is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
+    creates_temporary: bool = False
 
     @property
     def count(self) -> int:
@@ -136,7 +137,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     calls_session = (
         keywords[0] == "select" and len(keywords) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(keywords[1:4])
     )
-    is_local = kind == UTILITY or calls_session
+    is_local = kind == UTILITY or (calls_session and kind != DDL)
     selected = tokens if is_local else [each for each in tokens if each.text[0] == "$"]
     if len(selected) > MAX_TOKENS:
         raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if is_local else 'parameter marks'}")
@@ -149,6 +150,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     if found.count > MAX_PARAMETERS:
         raise sql_error("42P02", f"there is no parameter ${found.count}")
     if kind == DDL:
+        found = found._replace(creates_temporary=creates_temporary(keywords))
         found = found._replace(is_concurrent=not _CONCURRENT.isdisjoint(pairwise(keywords[:4])))
     elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
         found = found._replace(locks_rows=True)

@@ -141,7 +141,7 @@ class NotificationHub:
     StoreError."""
 
     def __init__(self, client: Callable[[], AsyncCluster]) -> None:
-        self._client = client
+        self.client = client
         self._by_user: dict[UserState, _UserSubscribers] = {}
         self._has_table = False
         self._feed_task: asyncio.Task[None] | None = None
@@ -149,14 +149,14 @@ class NotificationHub:
     async def create_table(self) -> None:
         if not self._has_table:
             try:
-                await self._client().submit(Request([Statement(CREATE_TABLE, is_internal=True)]))
+                await self.client().submit(Request([Statement(CREATE_TABLE, is_internal=True)]))
             except StoreError as error:  # its outcome is not that of the user's statement
                 raise Unavailable(f"the table of notifications was not created, so nothing happened: {error}") from None
             self._has_table = True
 
     async def now(self) -> int:
         """Returns a timestamp above all commits so far."""
-        return (await self._client().changes(TABLE, until=1)).resolved
+        return (await self.client().changes(TABLE, until=1)).resolved
 
     def add(self, channel: str, subscriber: Subscriber, since: int) -> None:
         """The recipient gets at least the notifications that are committed after this call. `since` is from `now`."""
@@ -179,7 +179,7 @@ class NotificationHub:
 
     async def _follow(self, position: str) -> None:
         try:
-            async for page in FeedReader(self._client, TABLE, position, min_poll_s=0):
+            async for page in FeedReader(self.client, TABLE, position, min_poll_s=0):
                 channels = set[str]().union(*[each.subscribers for each in self._by_user.values()])
                 batch = _batch(page, channels)
                 for user_subscribers in list(self._by_user.values()):

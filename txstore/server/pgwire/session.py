@@ -24,6 +24,7 @@ from txstore.server.pgwire.session_functions import FunctionCall
 from txstore.server.pgwire.settings import SessionSettings, is_on
 from txstore.server.pgwire.store import advisory_locks
 from txstore.server.pgwire.store.result_sets import ResultSet, size_of_columns
+from txstore.server.pgwire.store.temporary import TempSchema
 from txstore.server.pgwire.store.transactions import TransactionManager
 from txstore.server.pgwire.store.user_types import UserTypeCache
 from txstore.server.pgwire.timeouts import SessionTimeouts
@@ -58,7 +59,9 @@ class SqlSession:
         self.settings = SessionSettings(user.account.name, pid, database)
         self._databases = databases
         locks = advisory_locks.AdvisoryLocks(user, self.settings, client, self._on_lock_lost)
-        self.transactions = TransactionManager(user, self.settings, client, locks, self._warn, self._apply)
+        on_lost = partial(self.terminate, "the temporary tables are lost, because their lease could not be renewed")
+        temp_schema = TempSchema(self.settings, hub.client, on_lost)
+        self.transactions = TransactionManager(user, self.settings, client, locks, temp_schema, self._warn, self._apply)
         self.timeouts = SessionTimeouts(self.settings, self.terminate)
         self.retries = AutoRetry(user, channel, self.settings, self.transactions)
         self.notifications = notifications.SessionNotifications(
@@ -93,6 +96,7 @@ class SqlSession:
         await self.transactions.roll_back()
         for is_xact in (True, False):
             await self.transactions.locks.release(is_xact)
+        await self.transactions.temp_schema.discard()
 
     def _warn(self, severity: str, sqlstate: str, message: str) -> None:
         if self.settings.wants(severity):
@@ -181,7 +185,7 @@ class SqlSession:
     async def describe(self, statement: PreparedStatement) -> None:
         """Finds the columns of a statement, and the types of its parameters."""
         command, inferred = statement.command, list[int]()
-        if command is None or command.kind == DDL:
+        if command is None or (command.kind == DDL and not command.count):
             statement.columns = None
         elif calls := session_functions.parse_calls(command, [""] * command.count, self.pid):
             statement.columns = [each.column for each in calls]

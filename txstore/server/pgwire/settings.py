@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from txstore.client import arguments
 from txstore.errors import NotSupported, TooLarge
-from txstore.protocol import zones
+from txstore.protocol import temporary, zones
 from txstore.protocol.database_commands import schemas_in
 from txstore.protocol.requests import (
     MAX_STALENESS_MS,
@@ -194,6 +194,7 @@ class SessionSettings:
         self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
         self._local: dict[str, str] = {}
         self._reported: dict[str, str] = {}
+        self._temp_schema = ""
         self._defaults = _DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
         self._on_change()
 
@@ -208,7 +209,10 @@ class SessionSettings:
             checks_bodies=self["check_function_bodies"].lower() not in ("off", "false", "no", "0"),
             database=self._database.name,
             namespace=self._database.namespace,
-            search_path=_schemas(self["search_path"], self["session_authorization"]),
+            search_path=temporary.on_path(
+                self._temp_schema, _schemas(self["search_path"], self["session_authorization"])
+            ),
+            temp_schema=self._temp_schema,
         )
         if new := self._values.keys() - self._defaults.keys():
             self._defaults = self._defaults | dict.fromkeys(new, "")
@@ -243,6 +247,10 @@ class SessionSettings:
         values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation}
         values["transaction_read_only"] = "on" if is_read_only else "off"
         return {"user": self["session_authorization"], "pid": self._pid, "settings": values, "initial": self._initial}
+
+    def use_temp_schema(self, name: str) -> None:
+        self._temp_schema = name
+        self._on_change()
 
     def check_room(self, name: str, text: str) -> None:
         """Raises TooLarge unless a custom setting may get this value."""

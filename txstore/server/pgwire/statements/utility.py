@@ -4,6 +4,7 @@ import json
 from collections.abc import Awaitable, Callable
 
 from txstore.errors import NotSupported, StoreError
+from txstore.protocol import temporary
 from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY, WRITE
 from txstore.protocol.database_commands import setting_text
 from txstore.protocol.requests import Column
@@ -181,7 +182,7 @@ async def _show(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
     return ResultSet.of_texts("SHOW", [_title(name)], [await session.show(name)])
 
 
-async def _discard(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
     what = tokens.expect("all", "plans", "sequences", "temp", "temporary").replace("temporary", "temp")
     tokens.end()
     if what == "all":
@@ -192,6 +193,10 @@ async def _discard(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
         session.portals.clear()
         await session.transactions.locks.release(is_xact=False)
         await session.notifications.queue_action(UNLISTEN, "")
+    if what == "all" or (what == "temp" and portal.is_autocommit and not session.transactions.has_begun):
+        await session.transactions.temp_schema.discard()
+    elif what == "temp" and (schema := session.settings.context.temp_schema):
+        await session.transactions.run(commands.split(temporary.drop_sql(schema))[0], [], is_autocommit=False)
     if what in ("all", "sequences"):
         session.transactions.sequences.clear()
     return ResultSet(f"DISCARD {what.upper()}")

@@ -239,7 +239,7 @@ def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = No
         return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
     is_dml = command.kind == WRITE
     return ResultSet(
-        f"{command.tag} {result.row_count}" if is_dml else command.tag,
+        f"{command.tag} {result.row_count}" if is_dml else result.tag or command.tag,
         result if result.columns else None,
         next_page=next_page,
     )

@@ -39,6 +39,7 @@ from txstore.server.pgwire.store import object_ids, result_sets
 from txstore.server.pgwire.store.advisory_locks import AdvisoryLocks
 from txstore.server.pgwire.store.interrupts import Interrupts
 from txstore.server.pgwire.store.result_sets import ResultSet
+from txstore.server.pgwire.store.temporary import TempSchema
 from txstore.server.pgwire.users import UserState
 
 MAX_SAVEPOINTS = 1_000
@@ -122,6 +123,7 @@ class TransactionManager:
         settings: SessionSettings,
         client: Callable[[], AsyncCluster],
         locks: AdvisoryLocks,
+        temp_schema: TempSchema,
         warn: Warn,
         apply: Callable[[Effect], Awaitable[None]],
     ) -> None:
@@ -133,6 +135,7 @@ class TransactionManager:
         self.write_count = 0  # of the statements that have written in them
         self._user, self._settings = user, settings
         self._apply = apply
+        self.temp_schema = temp_schema
         self.sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
         self._priority = ""  # a transaction that has lost a conflict passes its priority on to the next
 
@@ -168,7 +171,7 @@ class TransactionManager:
         if block is not None:
             block.has_queried = True
         if command.kind == DDL:
-            return await self._change_schema(block, command)
+            return await self._change_schema(block, command, params)
         statement = self._statement(command, params)
         is_committed_schema = block is None or not block.has_changed_schema
         described = await self.describe(command) if command.may_read_catalogs and is_committed_schema else None
@@ -192,15 +195,22 @@ class TransactionManager:
             rows.between_batches = self.interrupts.check_for_interrupts
         return rows
 
-    async def _change_schema(self, block: TransactionBlock | None, command: SqlCommand) -> ResultSet:
+    async def _change_schema(self, block: TransactionBlock | None, command: SqlCommand, params: Params) -> ResultSet:
         if command.is_concurrent and self.has_begun:
             raise sql_error("25001", f"{command.tag} CONCURRENTLY cannot run inside a transaction block")
         if block is None or command.is_concurrent:
-            return (await self.run_batch([command]))[0]
+            return (await self.run_batch([command], params))[0]
+        await self._claim_temp_schema([command])
         block.has_changed_schema = True
         self.write_count += 1
         with self._settings.without_default_timeout():
-            return self._rows_of(command, await self._run_in_transaction(block, command, self._statement(command, ())))
+            run = partial(self._run_in_transaction, block, command)
+            return self._rows_of(command, await self._with_effects(command, run, self._statement(command, params)))
+
+    async def _claim_temp_schema(self, commands: Sequence[SqlCommand]) -> None:
+        is_searched = commands[0].kind == DDL and "pg_temp" in self._settings["search_path"]
+        if is_searched or any(each.creates_temporary for each in commands):
+            await self.interrupts.interruptible(self.temp_schema.claim)
 
     async def _with_effects(self, command: SqlCommand, fetch: result_sets.Fetch, statement: Statement) -> Result:
         async def send() -> list[Result]:
@@ -322,11 +332,12 @@ class TransactionManager:
             await self._run_one_shot(block, _ANY_READ, Statement(_ANY_READ.sql))
         return block.snapshot
 
-    async def run_batch(self, commands: Sequence[SqlCommand]) -> list[ResultSet]:
-        """Runs statements without parameters as one request."""
+    async def run_batch(self, commands: Sequence[SqlCommand], params: Params = ()) -> list[ResultSet]:
+        """Runs statements as one request. Only a single one may have parameters."""
         self.check_writable(commands[0])
+        await self._claim_temp_schema(commands)
         with self._settings.without_default_timeout() if commands[0].kind == DDL else nullcontext():
-            request = Request([self._statement(each, ()) for each in commands], self._settings.timeout_ms)
+            request = Request([self._statement(each, params) for each in commands], self._settings.timeout_ms)
             send = partial(self._write, request, commands)
             results = await self._run_with_effects(commands[0], request.statements, send)
         return [
@@ -351,6 +362,7 @@ class TransactionManager:
         facts = self._settings.facts(is_read_only, self.isolation) | self.locks.facts()
         facts["role"] = "writer" if self._user.account.may_write else "reader"
         facts["sequences"] = self.sequences
+        facts["temp"] = self._settings.context.temp_schema or None
         return msgspec.json.encode(facts).decode()
 
     @property
@@ -384,7 +396,11 @@ class TransactionManager:
             self._settings.set(guc.IDEMPOTENCY_KEY, "")
         if reply.repeated:
             self.warn("NOTICE", "00000", "an earlier request under this idempotency key has committed these statements")
-        return [Result() for _ in commands] if commands[0].kind == DDL else result_sets.results_of(reply)
+        return (
+            (reply.results or [Result() for _ in commands])
+            if commands[0].kind == DDL
+            else result_sets.results_of(reply)
+        )
 
     async def _submit(self, request: Request, commands: Sequence[SqlCommand], in_order: bool = False) -> Reply:
         writes = not request.read_only and any(each.kind != READ for each in commands)

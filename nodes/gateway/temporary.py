@@ -1,0 +1,54 @@
+"""Drops the temporary schemas of SQL sessions that have ended without doing that (decision 023).
+
+*Invariant*: a session has the lock of its schema before the schema exists, and never takes it a second time. So a
+schema whose lock is free has no session, and will not get one.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.tasks import Task
+from nodes.gateway.execution.services import Services
+from nodes.gateway.one_shot import OneShotRequest
+from nodes.sql.schema import SCHEMA, DatabaseDef
+from txstore.errors import StoreError
+from txstore.protocol import library_sql, temporary
+from txstore.protocol.namespaces import BUILT_IN, namespace_of
+from txstore.protocol.requests import Request, Statement, StatementContext
+
+SWEEP_TICKS = 10_000 // TICK_MS
+
+
+class TempSchemaSweeper:
+    """It works on the leader of `s0`."""
+
+    def __init__(self, gateway: Services) -> None:
+        self._gateway = gateway
+        self._is_running = False
+
+    def tick(self) -> None:
+        host = self._gateway.host
+        if host.now % SWEEP_TICKS == 0 and not self._is_running and host.leader_of("s0") == host.node:
+            self._is_running = True
+            Task(self._sweep(), self._on_swept)
+
+    def _on_swept(self, result: object) -> None:
+        self._is_running = False
+
+    async def _sweep(self) -> None:
+        entries = self._gateway.catalog.objects
+        databases = {namespace: name for name, namespace in BUILT_IN.items()}
+        databases |= {e.detail.namespace: e.short_name for e in entries if isinstance(e.detail, DatabaseDef)}
+        for each in entries:
+            if each.kind == SCHEMA and temporary.schema_of(each.name) and namespace_of(each.name) in databases:
+                with suppress(StoreError):
+                    await self._drop_if_free(databases[namespace_of(each.name)], each.short_name)
+
+    async def _drop_if_free(self, database: str, schema: str) -> None:
+        """Raises ExpectationFailed if its session is alive."""
+        is_free = Statement(library_sql.LOCK_LIST_ONE, [temporary.lock_name(schema), 1], 0, appends_timestamp=True)
+        drop = Statement(temporary.drop_sql(schema), context=StatementContext(database=database, temp_schema=schema))
+        for each in (is_free, drop):
+            await OneShotRequest(self._gateway, Request([each]), 0, b"", None).run()

@@ -1,0 +1,49 @@
+-- Supports materialized views and temporary schemas (creation.py, decision 023).
+
+-- Only a table takes rows. So a materialized view passes for one while it is filled. NULL stands for all of them.
+CREATE PROCEDURE pg_catalog.txstore_as_table(view regclass, is_table bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_class SET relkind = CASE WHEN is_table THEN 'r' ELSE 'm' END, relhasrules = NOT is_table
+        WHERE oid = ANY(CASE WHEN view IS NULL THEN ARRAY(SELECT oid FROM pg_class WHERE relkind = 'm') ELSE ARRAY[view::oid] END);
+END $$;
+
+CREATE PROCEDURE pg_catalog.txstore_populate(view regclass) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN UPDATE pg_class SET relispopulated = true WHERE oid = view; END $$;
+
+CREATE FUNCTION pg_catalog.txstore_check_concurrent_refresh(view regclass, with_data bool) RETURNS void LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    IF (SELECT relkind <> 'm' FROM pg_class WHERE oid = view) THEN
+        RETURN;
+    ELSIF (SELECT NOT relispopulated FROM pg_class WHERE oid = view) THEN
+        RAISE feature_not_supported USING MESSAGE = 'CONCURRENTLY cannot be used when the materialized view is not populated';
+    ELSIF NOT with_data THEN
+        RAISE syntax_error USING MESSAGE = 'CONCURRENTLY and WITH NO DATA options cannot be used together';
+    ELSIF NOT EXISTS (SELECT FROM pg_index WHERE indrelid = view AND indisunique AND indpred IS NULL AND indexprs IS NULL) THEN
+        RAISE object_not_in_prerequisite_state USING MESSAGE = format('cannot refresh materialized view "%s" concurrently', view),
+            HINT = 'Create a unique index with no WHERE clause on one or more columns of the materialized view.';
+    END IF;
+END $$;
+
+-- CREATE SCHEMA refuses its name. Any role of its session may use it, and creation.py keeps other sessions out.
+CREATE PROCEDURE pg_catalog.txstore_create_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET allow_system_table_mods = on AS $$ BEGIN
+    IF to_regnamespace(name) IS NULL THEN
+        EXECUTE format('CREATE SCHEMA %1$I AUTHORIZATION txstore; GRANT ALL ON SCHEMA %1$I TO PUBLIC', name);
+    END IF;
+END $$;
+
+-- Until the rollback, the catalogs call these relations temporary. PostgreSQL then refuses to read them.
+CREATE PROCEDURE pg_catalog.txstore_show_temporary() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE schema oid; BEGIN
+    FOR schema IN SELECT oid FROM pg_namespace WHERE nspname ~ '^pg_temp\d' LOOP
+        UPDATE pg_class SET relpersistence = 't' WHERE relnamespace = schema;
+    END LOOP;
+END $$;
+
+-- Until the rollback, routines with a search path of their own find the temporary schema too.
+CREATE PROCEDURE pg_catalog.txstore_search_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_proc SET proconfig = ARRAY(SELECT CASE WHEN each ~ '\mpg_temp\M' THEN regexp_replace(each, '\mpg_temp\M', name)
+            ELSE regexp_replace(each, '^search_path=(?=.)', 'search_path=' || name || ', ') END FROM unnest(proconfig) AS each)
+        WHERE oid >= 16384 AND pronamespace <> 'pg_catalog'::regnamespace AND proconfig IS NOT NULL AND NOT prosecdef;
+END $$;

@@ -1,0 +1,35 @@
+"""Names the schemas that hold the temporary objects of SQL sessions (decision 023).
+
+No user can create a schema whose name begins with `pg_`, and tools leave such schemas out. A session holds the named
+lock of its schema for as long as it lives.
+"""
+
+from __future__ import annotations
+
+import re
+
+from txstore.protocol.namespaces import local_name
+
+ALIAS = "pg_temp"  # a session's name for its own schema
+_SCHEMA = re.compile(r"pg_temp[0-9]{18}(?=\.|$)")
+
+
+def schema_of(name: str) -> str:
+    """Returns the temporary schema that has this name, or that holds the entry with this name, or else ""."""
+    found = _SCHEMA.match(local_name(name)) if ALIAS in name else None
+    return found[0] if found else ""
+
+
+def on_path(own: str, path: tuple[str, ...]) -> tuple[str, ...]:
+    """Puts a session's schema, if it has one, in the place of ALIAS. It also comes in front, where it serves only to
+    find objects, unless the path has it later."""
+    found = [own if each == ALIAS else each for each in path if not schema_of(each)]
+    return tuple(filter(None, found if ALIAS in path[1:] else [own, *found]))
+
+
+def lock_name(schema: str) -> str:
+    return f"temporary:{schema}"
+
+
+def drop_sql(schema: str) -> str:
+    return f"DROP SCHEMA IF EXISTS {schema} CASCADE"
