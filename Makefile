@@ -24,7 +24,7 @@ HOSTS_PACKAGES := iproute2 nftables tcpdump
 
 .PHONY: hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench analytics coordination leases django-suite sql-random sql-logic sql-django \
-	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites
+	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps
 
 help:
 	@echo "Every day:"
@@ -65,6 +65,7 @@ help:
 	@echo "make soak           check that memory and disk use stay flat under full load (MINUTES=30)"
 	@echo
 	@echo "Compatibility with PostgreSQL and Django:"
+	@echo "make apps           run applications for PostgreSQL here and on PostgreSQL, and compare (APPS=\"hordak oscar\")"
 	@echo "make sql-random     compare random queries and writes with PostgreSQL (COUNT=100000 SEED=7)"
 	@echo "make sql-suites     compare with PostgreSQL on its own regression and isolation suites (FILES=\"join nowait\")"
 	@echo "make sql-logic      run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
@@ -141,6 +142,9 @@ atomic-kill: packages venv
 
 django-tests: packages venv
 	$(PYTHON) -m tests.e2e.databases.atomic_django
+
+apps: compiled
+	$(PYTHON) -m tests.apps $(APPS) $(ARGS)
 
 django-suite: compiled
 	$(PYTHON) -m tests.pgwire.django_suite $(MODULES)

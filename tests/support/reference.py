@@ -18,14 +18,14 @@ class _ReferenceServer(PostgresServer):
     """Borrows the way in which a node starts the programs, which also works under root."""
 
     @contextmanager
-    def running(self) -> Iterator[subprocess.Popen[str]]:
+    def running(self, settings: tuple[str, ...], locale: str) -> Iterator[subprocess.Popen[str]]:
         data, options = (
             self.socket_dir / "data",
-            [f"--{each}" for each in (*SETTINGS, f"unix_socket_directories={self.socket_dir}")],
+            [f"--{each}" for each in (*SETTINGS, *settings, f"unix_socket_directories={self.socket_dir}")],
         )
         with self._locked_directory():
             self._run_to_completion(
-                "initdb", "-D", data, "-U", "postgres", "-A", "trust", "-N", "--locale=C", "--encoding=UTF8"
+                "initdb", "-D", data, "-U", "postgres", "-A", "trust", "-N", f"--locale={locale}", "--encoding=UTF8"
             )
             with self._start("postgres", "-D", data, *options, stderr=subprocess.PIPE) as process:
                 try:
@@ -35,11 +35,11 @@ class _ReferenceServer(PostgresServer):
 
 
 @contextmanager
-def reference() -> Iterator[str]:
+def reference(*settings: str, locale: str = "C") -> Iterator[str]:
     """Yields the connection string of a new server. It logs nothing once it is ready, so its pipe needs no reader."""
     server = _ReferenceServer()
     try:
-        with server.running() as process:
+        with server.running(settings, locale) as process:
             assert any("ready to accept connections" in line for line in process.stderr), "PostgreSQL has ended"
             yield f"host={server.socket_dir} user=postgres dbname=postgres options='-c log_min_messages=panic'"
     finally:

@@ -1,0 +1,73 @@
+"""Reads the description of an application, and installs it (docs/explanation/applications.md has the format)."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+
+from nodes.postgres.server import installation
+from tests.support.cluster import ROOT
+
+HERE = Path(__file__).parent
+ENVIRONMENTS = ROOT / "build" / "apps"
+
+
+@dataclass(frozen=True)
+class Application:
+    folder: Path
+    steps: dict[str, str]  # shell commands by name, in their order
+    source: str = ""  # a release whose source archive has files that its wheel lacks
+    python: str = sys.executable
+
+    @classmethod
+    def named(cls, name: str) -> Application:
+        """`name` is one of `included()`, or the path of a folder."""
+        folder = HERE / name if name in included() else Path(name).resolve()
+        return cls(folder, **tomllib.loads((folder / "app.toml").read_text()))
+
+    @property
+    def name(self) -> str:
+        return self.folder.name
+
+    @property
+    def _venv(self) -> Path:
+        return ENVIRONMENTS.resolve() / self.name
+
+    def variables(self) -> dict[str, str]:
+        """Returns the environment of the steps, from which nothing of txstore can be imported."""
+        return {
+            "PATH": os.pathsep.join(map(str, (self._venv / "bin", installation(), os.environ["PATH"]))),
+            "PYTHONPATH": os.pathsep.join(map(str, (self.folder, HERE / "shared"))),
+            "DJANGO_SETTINGS_MODULE": "settings",
+            "SOURCE": str(self._venv / "source"),
+        }
+
+    def install(self) -> None:
+        requirements, stamp = self.folder / "requirements.txt", self._venv / "installed"
+        if not requirements.exists():
+            return
+        wanted = f"{self.source}\n{requirements.read_text()}"
+        if stamp.exists() and stamp.read_text() == wanted:
+            return
+        print(f"Installing {self.name}", flush=True)
+        subprocess.run([self.python, "-m", "venv", "--clear", self._venv], check=True)
+        self._pip("install", "--no-compile", "--use-pep517", "--requirement", requirements)
+        if self.source:
+            package = self.source.partition("==")[0]
+            self._pip("download", "--no-deps", "--no-binary", package, "--dest", self._venv, self.source)
+            (archive,) = self._venv.glob("*.tar.gz")
+            shutil.unpack_archive(archive, self._venv)
+            (self._venv / archive.name.removesuffix(".tar.gz")).rename(self._venv / "source")
+        stamp.write_text(wanted)
+
+    def _pip(self, *arguments: str | Path) -> None:
+        subprocess.run([self._venv / "bin" / "pip", "--quiet", "--disable-pip-version-check", *arguments], check=True)
+
+
+def included() -> list[str]:
+    return sorted(each.parent.name for each in HERE.glob("*/app.toml"))

@@ -1,0 +1,2 @@
+from example_project.settings import *
+from common_settings import *
