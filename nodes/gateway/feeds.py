@@ -83,7 +83,9 @@ class FeedServer:
         deadline = deadline_after(host.now, request.timeout_ms)
         waits_until = min(deadline, host.now + request.wait_ms // TICK_MS)
         cursor = feed.read_position(request.after)
+        await self._refresh_privileges(request, deadline)
         table = await self._table(request, cursor, deadline)
+        self._gateway.statements.authorizer.check_feed(table, request)
         start = AsOf(ts=cursor.ts) if cursor else as_of.parse(request.after) or AsOf()
         after = await self._timestamp(start, deadline)
         position, until = cursor or FeedPosition(after, table.id), None
@@ -126,6 +128,10 @@ class FeedServer:
             message = f"n{self._gateway.host.node} has too many open requests for changes"
             raise TooManyRequests(f"{message}; a user may have {MAX_OPEN_PER_USER}. Ask again later")
 
+    async def _refresh_privileges(self, request: ChangesRequest, deadline: int) -> None:
+        if not self._gateway.statements.authorizer.reads_all(request.user, request.role_id):
+            await self._gateway.statements.refresh_catalog(deadline)
+
     async def _table(self, request: ChangesRequest, position: FeedPosition | None, deadline: int) -> TableDef:
         """Returns the table from a catalog that is at least as new as the position."""
         name, table = request.table, self._catalog.table_in(request.database, request.table)
@@ -149,7 +155,9 @@ class FeedServer:
         """Reads streams until the page may be full, or the next one has other columns."""
         gateway, shards = self._gateway, self._gateway.host.shards
         ts = until or await self._timestamp(AsOf(), deadline)
+        await self._refresh_privileges(request, deadline)
         table = await self._table(request, position, deadline)
+        gateway.statements.authorizer.check_feed(table, request)
         streams = self._catalog.lineage.streams(table, position, ts)
         merge = MergeChanges(table.id, streams[0].columns if streams else feed.columns_of(table), [], ts, request.limit)
         for count, stream in enumerate(streams):

@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from nodes.postgres import effects
+from nodes.postgres import effects, permission_checks
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql
 from nodes.postgres.creation import read_creation, refuse_other_sessions, with_temp_schema
@@ -100,6 +100,9 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     plan.explain_format = text.explain_format(sql) if stmt.is_explained else "text"
     if _runs_code(database, query):
         raise NotSupported("running a function or a trigger of your own")
+    permission_checks.check(database, plan, query, loaded, lambda: _generic_plan(database, stmt.sql, loaded))
+    if plan.denial is not None:
+        return plan
     table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
     if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
         plan.pushdown = None

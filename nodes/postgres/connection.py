@@ -40,6 +40,7 @@ from txstore.errors import (
 )
 
 CONNECT_S, RETRY_S = 60.0, 0.01
+SUPERUSER = "txstore_superuser"
 CHUNK_ROWS = 100
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = sandbox.FIRST_USER_ID
@@ -476,7 +477,7 @@ def _in_template(socket_dir: Path) -> Iterator[pq.abc.PGconn]:
     """Nobody else may be connected to the template while it is copied."""
     with (socket_dir / "template").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        connection = _connect(socket_dir, "postgres", "template1")
+        connection = _connect(socket_dir, SUPERUSER, "template1")
         try:
             with suppress(psycopg.OperationalError):
                 yield connection

@@ -34,22 +34,21 @@ def _refill_sql(database: EmbeddedDatabase) -> str:
 
 
 def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
-    """Returns the statements that come before a client's text, or "". Raises BadRequest."""
+    """Returns the statements that come before a client's text. Raises BadRequest."""
     script = [time_settings_sql(times), *[f"SET LOCAL {name} = {sql}" for name, sql in _settings(database).items()]]
-    return "; ".join(filter(None, [_refill_sql(database), *script]))
+    set_role = f"CALL pg_catalog.txstore_set_role({database.context.role_id}, {database.context.session_role_id})"
+    return "; ".join(filter(None, [_refill_sql(database), set_role, *script]))
 
 
 def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
-    """Returns the statements that undo `enter_sql`, or "". The rollback does that too."""
-    script = [f"SET LOCAL {name} TO DEFAULT" for name in _settings(database)]
+    """Returns the statements that undo `enter_sql`. The rollback does that too."""
+    script = [f"SET LOCAL {name} TO DEFAULT" for name in ("role", *_settings(database))]
     return "; ".join(script if times == DEFAULT_TIMES else [*script, time_settings_sql(STORED_TIMES)])
 
 
 def enter(database: EmbeddedDatabase, times: TimeSettings) -> None:
-    if script := enter_sql(database, times):
-        database.connection.run(script)
+    database.connection.run(enter_sql(database, times))
 
 
 def leave(database: EmbeddedDatabase, times: TimeSettings) -> None:
-    if script := leave_sql(database, times):
-        database.connection.run(script)
+    database.connection.run(leave_sql(database, times))

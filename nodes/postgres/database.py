@@ -20,6 +20,7 @@ import msgspec
 import xxhash
 from msgspec.structs import replace
 
+from nodes.postgres import privileges
 from nodes.postgres.bodies import adapted_function
 from nodes.postgres.collations import fold
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
@@ -30,8 +31,8 @@ from nodes.sql import routines
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.ddl.introspection import refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema
 from nodes.sql.schema import (
-    DATABASE,
     DOMAIN,
     EXTENSION,
     FOREIGN_KEY,
@@ -39,6 +40,7 @@ from nodes.sql.schema import (
     ROUTINES,
     SCHEMA,
     SEQUENCE,
+    SHARED_KINDS,
     TABLE,
     TRIGGER,
     TYPE,
@@ -50,6 +52,7 @@ from txstore.errors import NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID
+from txstore.protocol.roles import ADMIN
 
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
@@ -59,6 +62,7 @@ _MATERIALIZED = "materialized view"  # the kind by which it is dropped
 _READS_CATALOGS = re.compile(
     r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|temp|notify|advisory|try_advisory)\w+"
     r"|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
+    r"|has_\w+_privilege|(to_)?regrole"
 )
 _CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
 
@@ -107,6 +111,8 @@ class EmbeddedDatabase:
         self._maintenance = maintenance
         self._is_vacuuming = False
         self.entries = Catalog()
+        self.roles = Roles(None)
+        self._access: tuple[int, str] | None = None  # what `_sync_roles` has last done
         self.context = DEFAULT_CONTEXT  # of the task
         self.is_changing = False  # the task runs DDL, so the catalog may lack some of its schemas
         self.revision: object = None  # see `DatabaseCatalog`
@@ -133,7 +139,8 @@ class EmbeddedDatabase:
         can go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows
         it."""
         self.entries = entries
-        if (listing := listing_sql(entries)) != self._listing:
+        self._sync_roles()
+        if (listing := listing_sql(entries, self.roles)) != self._listing:
             self.connection.run(listing)
             self._listing = listing
         if entries.has_code:
@@ -163,6 +170,24 @@ class EmbeddedDatabase:
             _available.update([name for (name,) in self.connection.rows("SELECT name FROM pg_available_extensions")])
         self.connection.missing_extensions = sorted(names - _available)
 
+    @property
+    def is_admin(self) -> bool:
+        """Returns whether the task's role has the privileges of all roles."""
+        return ADMIN in self.roles.of(self.context.role_id)
+
+    def _sync_roles(self) -> None:
+        self.roles = self.roles.following(self.entries.table(ROLES_ENTRY))
+        own = privileges.database_sql(self.roles.effective(self.entries.database.privileges), is_trial=False)
+        script = f"{own}; {self.hand_over_sql(self.public_schema)}"
+        if self._access != (self.roles.version, script):
+            self.connection.run(privileges.set_roles_sql(self.roles))
+            self.connection.run(script)
+            self._access = self.roles.version, script
+
+    @property
+    def public_schema(self) -> TableDef:
+        return public_schema(self.entries.table, self.entries.namespace)
+
     def _dropped_with(self, stale: set[str]) -> set[str]:
         """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
         sequences that a table needs may be its own."""
@@ -185,7 +210,9 @@ class EmbeddedDatabase:
         implicit = [*self.entries.implicit.values(), *self.entries.path_schemas]
         named = self.with_dependencies(implicit + self.entries.mentioned(identifiers))
         if self.reads_catalogs(identifiers, named):
-            found = [entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind != DATABASE]
+            found = [
+                entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind not in SHARED_KINDS
+            ]
             hidden = {
                 each.name for each in found if self._is_for_tools and each.name.startswith(RESERVED_PREFIX)
             } - identifiers
@@ -221,7 +248,7 @@ class EmbeddedDatabase:
             entries = sorted(absent, key=lambda each: not routines.needs_no_table(self.entries, each))
         for entry in entries:
             add(entry, ())
-        ordered = list(missing.values())
+        ordered = [each for each in missing.values() if (each.kind, each.short_name) != (SCHEMA, "public")]
         for at in range(0, len(ordered), LOAD_BATCH_SIZE):
             with self._maintenance():
                 self._create(ordered[at : at + LOAD_BATCH_SIZE])
@@ -250,8 +277,14 @@ class EmbeddedDatabase:
         disarm = ["CALL txstore_disable_fk_checks()"] if has_checks else []
         scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
         insert = f"INSERT INTO txstore_loaded VALUES {rows}"
-        self._commit([*map(self._without_domain_checks, entries, scripts), *disarm, insert])
+        needed = {dep for each in entries for dep in self.entries.dependencies(each) if dep.name in self._loaded}
+        taken = {each: sql for each in (*needed, self.public_schema) if (sql := privileges.take_back_sql(each))}
+        handed = [self.hand_over_sql(each) for each in (*entries, *taken)]
+        self._commit([*taken.values(), *map(self._without_domain_checks, entries, scripts), *handed, *disarm, insert])
         self._loaded |= loaded
+
+    def hand_over_sql(self, entry: TableDef) -> str:
+        return privileges.hand_over_sql(entry, self.roles.effective(entry.privileges), self._is_for_tools)
 
     def _script(self, entry: TableDef) -> str:
         if entry.kind == TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
@@ -274,7 +307,8 @@ class EmbeddedDatabase:
     def _digest(self, entry: TableDef | None) -> str:
         if entry is None:
             return "none"
-        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.depends_on}{self._script(entry)}".encode())
+        access = self.roles.effective(entry.privileges)
+        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.depends_on}{self._script(entry)}{access}".encode())
 
     def _without_domain_checks(self, entry: TableDef, script: str) -> str:
         """A domain would validate the constant arrays and records in a script again, and might refuse them by now."""

@@ -13,6 +13,7 @@ from nodes.postgres.connection import FIRST_USER_ID, quote_literal
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.ddl.legacy import upgrade_entry
+from nodes.sql.privileges import Roles, past_catalog
 from nodes.sql.schema import SHARED_KINDS, CatalogLayer, Change, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
@@ -47,19 +48,21 @@ class Catalogs:
     """Splits the store's catalog by database. Call `read` before the other methods."""
 
     def __init__(self) -> None:
-        self._source: tuple[Evaluator, int, int] | None = None
+        self._source: tuple[Evaluator, int, bool, int] | None = None
         self._version = 0
         self._committed: dict[str, dict[str, TableDef]] = {}  # by namespace and name
         self._catalogs: dict[str, DatabaseCatalog] = {}
 
-    def is_current(self, evaluator: Evaluator, catalog_ts: int) -> bool:
-        return self._source == (evaluator, catalog_ts, evaluator.catalog_version)
+    def is_current(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> bool:
+        return self._source == (evaluator, catalog_ts, is_for_tools, evaluator.catalog_version)
 
-    def read(self, evaluator: Evaluator, catalog_ts: int) -> None:
+    def read(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> None:
         version, committed = evaluator.catalog_version, dict[str, dict[str, TableDef]]({_SHARED: {}})
-        for each in evaluator.tables_at(catalog_ts) if catalog_ts else evaluator.tables():
+        today = evaluator.tables()
+        for each in past_catalog(evaluator.tables_at(catalog_ts), today, is_for_tools) if catalog_ts else today:
             committed.setdefault(_group_of(each), {})[each.name] = each
-        self._source, self._version, self._committed = (evaluator, catalog_ts, version), version, committed
+        self._source = evaluator, catalog_ts, is_for_tools, version
+        self._version, self._committed = version, committed
         self._catalogs = {namespace: each for namespace, each in self._catalogs.items() if namespace in committed}
 
     @property
@@ -103,14 +106,14 @@ def suffix_of(database: DatabaseDef) -> str:
     return "" if key == ("", Locale()) else f"_{xxhash.xxh3_64_hexdigest(msgspec.msgpack.encode(key))}"
 
 
-def listing_sql(entries: Catalog) -> str:
+def listing_sql(entries: Catalog, roles: Roles) -> str:
     """Returns the statement that fills pg_database (setup/20-databases.sql)."""
-    rows = [_row(each, entries.namespace) for each in all_databases(entries.by_name.values())]
+    rows = [_row(each, entries.namespace, roles) for each in all_databases(entries.by_name.values())]
     return f"CALL txstore_list_databases({quote_literal(json.dumps(rows))})"
 
 
-def _row(entry: TableDef, current: str) -> dict[str, Any]:
-    detail = database_def(entry)
+def _row(entry: TableDef, current: str, roles: Roles) -> dict[str, Any]:
+    detail, privileges = database_def(entry), roles.effective(entry.privileges)
     return {
         "oid": _BUILT_IN_IDS.get(entry.short_name, FIRST_USER_ID + entry.id),
         "datname": entry.short_name,
@@ -118,7 +121,8 @@ def _row(entry: TableDef, current: str) -> dict[str, Any]:
         "datallowconn": detail.allows_connections,
         **detail.locale.columns,
         "is_current": detail.namespace == current,
-        "owner": detail.owner or None,
+        "datdba": privileges.owner,
+        "acl": msgspec.to_builtins(privileges.acl),
         "comment": detail.comment or None,
         "settings": [f"{name}={value}" for name, value in detail.settings] or None,
     }

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.core.engine import Evaluator
-from nodes.postgres import loader
+from nodes.postgres import grants, loader
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.bodies import restored_function
 from nodes.postgres.connection import quote_literal
@@ -42,6 +42,7 @@ from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, plan_change, plan_clean_up, plan_truncation
+from nodes.sql.ddl.system import is_system_change, plan_system_change
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.planner import without_ddl
@@ -97,6 +98,10 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
     def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
         if not self.request.statements:
             return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
+        if is_system_change(self.request):
+            return plan_system_change(self.request, process.catalogs.whole(self.request.layer))
+        if any(map(grants.is_on_database, self.request.statements)):
+            return grants.plan_for_databases(database, self.request)
         if any(map(database_commands.is_database_command, self.request.statements)):
             return _plan_database(database, self.request)
         is_one_shot = not self.request.last_version and not self.request.is_restore
@@ -104,6 +109,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
         identifiers = identifiers_of(self.request)
         refuse_other_sessions(database.entries.mentioned(identifiers), self.request.context)
+        identifiers |= grants.unnamed_objects(self.request.statements, database.entries)
         for name in identifiers & {"txstore_loaded", "txstore_databases"}:
             raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
         if not any(map(is_truncate, self.request.statements)):
@@ -168,7 +174,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 each.on_commit = creation.on_commit or each.on_commit
                 each.is_populated |= creation.fills
                 fill = fill_of(database, creation, each) if creation.fills and not self.request.is_restore else None
-        plan = plan_change(self.request, database.entries, dry_run, database)
+        built_in = grants.changed_built_ins(database, self.request.statements)
+        plan = plan_change(self.request, database.entries, dry_run, database, built_in)
         plan.fill = fill
         return plan
 
@@ -288,6 +295,7 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         stmt, is_temporary = placed(database, creation)
         if is_temporary:
             database.connection.run(f"CALL txstore_create_temp_schema({quote_literal(database.context.temp_schema)})")
+        grants.prepare(database, stmt.sql)
         enter(database, times)
         if creation.is_concurrent:
             check_concurrent_refresh(database, creation)
@@ -320,6 +328,7 @@ def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) 
         tables = [objects[str(other)].name for other in each.tables]
         others = {objects[str(other)].name for other in each.depends_on if str(other) in objects}
         each.dependency_names = tables + sorted(others - {each.name, *tables})
+    grants.describe(database, found)
     return found
 
 

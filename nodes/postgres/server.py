@@ -30,7 +30,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from nodes.postgres.connection import shrink_abandoned
+from nodes.postgres.connection import SUPERUSER, shrink_abandoned
 
 VERSION = "18"
 SETUP = Path(__file__).with_name("setup")
@@ -168,7 +168,7 @@ class PostgresServer:
 
     def _initialize(self, data: Path) -> None:
         locale = ("--locale=C", "--encoding=UTF8")
-        self._run_to_completion("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-N", "--wal-segsize=1", *locale)
+        self._run_to_completion("initdb", "-D", data, "-U", SUPERUSER, "-A", "trust", "-N", "--wal-segsize=1", *locale)
         single = ("--single", "-j", "-D", data, "--exit_on_error=on", "--allow_system_table_mods=on", "--fsync=off")
         others = "ALTER DATABASE template0 IS_TEMPLATE false", "DROP DATABASE template0", "DROP DATABASE postgres"
         sql = ";\n\n".join([_setup_script(), *others, "VACUUM FREEZE"])

@@ -70,7 +70,7 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
     # PostgreSQL may join in another order if it does not know the LIMIT.
     for candidates in [values + bounds, values] if bounds else [values]:
         plan = _with_parameters(database, key, split, query, candidates, len(own.parameters)) if candidates else None
-        if plan is not None and plan.columns == own.columns and _is_as_good(plan, own):
+        if plan is not None and plan.denial is None and plan.columns == own.columns and _is_as_good(plan, own):
             plan.text = own.text
             return plan
     return None

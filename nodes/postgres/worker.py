@@ -113,9 +113,10 @@ class _WorkerState:
 
     def read_catalogs(self, evaluator: Evaluator, catalog_ts: int) -> Catalogs:
         """Also leaves the databases that were dropped."""
-        if not self.catalogs.is_current(evaluator, catalog_ts):
+        is_for_tools = bool(catalog_ts and self.database_name)
+        if not self.catalogs.is_current(evaluator, catalog_ts, is_for_tools):
             with self.maintenance():
-                self.catalogs.read(evaluator, catalog_ts)
+                self.catalogs.read(evaluator, catalog_ts, is_for_tools)
             suffixes = {suffix_of(database_def(each)) for each in self.catalogs.databases}
             self._close([key for key in self._open if key[1] not in suffixes and not catalog_ts])
         return self.catalogs
@@ -126,7 +127,9 @@ class _WorkerState:
         catalog = self.read_catalogs(evaluator, catalog_ts).of(context, layer)
         database = self.connected(database_def(catalog.entries.database))
         database.wait_for_vacuum()
-        if self._planned_for != (source := (evaluator, catalog_ts, layer.version)):
+        # Past entries keep their versions when their privileges change.
+        source = evaluator, catalog_ts, catalog.entries.version if catalog_ts else layer.version
+        if self._planned_for != source:
             self.plans, self._planned_for = PlanCache(), source
         if database.revision is not catalog.revision:
             with self.maintenance():

@@ -23,6 +23,7 @@ from nodes.runtime.priority import PrioritySigner
 from nodes.runtime.rights import restrict
 from txstore.errors import BadRequest, ErrorInfo, Forbidden, StoreError, Unavailable, internal_error
 from txstore.protocol import ids, messages
+from txstore.protocol.applications import role_of
 from txstore.protocol.credentials import APPLICATION, OPERATOR
 from txstore.protocol.messages import (
     COMMIT,
@@ -38,8 +39,10 @@ from txstore.protocol.messages import (
     TxnResponse,
 )
 from txstore.protocol.requests import OpenTxnInfo, Reply, Statement, are_values
+from txstore.protocol.roles import ADMIN
 
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
+SchemaRequest = listing.CatalogRequest | messages.AccessRequest
 _ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest)  # only operators may send these
 
 
@@ -122,7 +125,7 @@ class ClientHandler:
         gateway = self._gateway()
         if gateway is None:
             _send_error(connection, message.request_id, not_bootstrapped())
-        elif isinstance(message, listing.CatalogRequest):
+        elif isinstance(message, SchemaRequest):
             self._on_schema(gateway, connection, message)
         elif isinstance(message, messages.ChangesRequest | messages.VersionsRequest):
             self._on_changes(gateway, connection, message)
@@ -231,12 +234,12 @@ class ClientHandler:
         else:
             submit(None)
 
-    def _on_schema(self, gateway: Gateway, connection: Connection, message: listing.CatalogRequest) -> None:
+    def _on_schema(self, gateway: Gateway, connection: Connection, message: SchemaRequest) -> None:
         def callback(error: StoreError | None) -> None:
             try:
                 if error is not None:
                     raise error
-                _send(connection, listing.answer(gateway.catalog, message))
+                _send(connection, _from_catalog(gateway, connection, message))
             except StoreError as failure:
                 _send_error(connection, message.request_id, failure)
 
@@ -288,6 +291,19 @@ class ClientHandler:
             return info
         signed = self._signer().to_text(bytes.fromhex(info.detail["age"]))
         return replace(info, detail={**info.detail, "age": signed})
+
+
+def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaRequest) -> Any:
+    """Raises StoreError. Whoever may connect to a database sees its schema."""
+    authorizer = gateway.statements.authorizer
+    role = role_of(connection.certificate.rights) if connection.role == APPLICATION else ADMIN
+    if isinstance(message, messages.AccessRequest):
+        return messages.AccessResponse(message.request_id, authorizer.summary(message.roles))
+    if isinstance(message, messages.TablesRequest) and message.name != "txstore_decisions":
+        authorizer.connect(message.user, role, message.database)
+    if isinstance(message, messages.DefinitionsRequest) and not authorizer.reads_all(message.user, role):
+        raise Forbidden("only those who may read all tables get the definitions of all databases; nothing happened")
+    return listing.answer(gateway.catalog, message)
 
 
 def _status_response(application: int, request_id: int, status: dict[str, Any]) -> messages.StatusResponse:

@@ -2,15 +2,17 @@
 
 An application is one user. The library's tables are reserved, so it reaches them only with the library's own
 statements, whose parameters are checked here. Whether another statement writes or changes the schema shows in its
-plan, so the gateway checks that against `Statement.lacks`.
+plan, so the gateway checks that against `Statement.lacks`. Its role may limit it further.
 
 *Invariant*: a kind of message that is not listed here is refused.
-*Left out*: rights for single tables. Applications with the same right share the names of locks, feeds and jobs.
+*Left out*: applications with the same right share the names of locks, feeds and jobs.
 """
 
 from __future__ import annotations
 
 from typing import Any
+
+from msgspec.structs import replace
 
 from nodes.gateway.base.ownership import missing_right
 from txstore.errors import Forbidden
@@ -25,6 +27,7 @@ from txstore.protocol.applications import (
     SCHEMA,
     WRITE,
     decision_prefix,
+    role_of,
     sql_user_right,
 )
 from txstore.protocol.credentials import Certificate
@@ -43,7 +46,6 @@ _MESSAGES: dict[type, str] = {
     messages.TablesRequest: READ,
     messages.DatabasesRequest: READ,
     messages.DefinitionsRequest: READ,
-    messages.ChangesRequest: READ,
     messages.TransactionsRequest: MONITOR,
     messages.TransactionSearchRequest: MONITOR,
     messages.TraceRequest: MONITOR,
@@ -58,6 +60,7 @@ _STATEMENTS: dict[str, tuple[str, ...]] = {
     library_sql.LOCK_CREATE: (LOCKS, FEEDS, MAPREDUCE),
     **dict.fromkeys((library_sql.DECISION_CREATE, library_sql.DECISION_FIND, library_sql.DECISION_OLD), (ATOMIC,)),
     **dict.fromkeys((library_sql.FEED_CREATE, library_sql.FEED_DELETE, library_sql.FEED_INSERT), (FEEDS,)),
+    library_sql.FEED_FIND: (FEEDS,),
     **dict.fromkeys(library_sql.MAP_WRITES, (MAPREDUCE,)),
 }
 # These have the lock's name first. The numbers are the count of parameters, and the index of the owner or 0.
@@ -96,6 +99,9 @@ def restrict(message: Any, application: Certificate) -> None:
         message.statements = [_restricted(each, application) for each in message.statements]
     elif isinstance(message, messages.TablesRequest) and message.name == "txstore_decisions":
         _require(application, ATOMIC, READ)
+    elif isinstance(message, messages.ChangesRequest):
+        _require(application, READ)
+        message.role_id = role_of(application.rights)
     elif type(message) not in _MESSAGES:
         raise Forbidden("an application may not ask for this; nothing happened")
     elif right := _MESSAGES[type(message)]:
@@ -145,6 +151,7 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
         raise Forbidden("an application may not mark its own statements as internal or restored; nothing happened")
     _require(application, READ)
     statement.lacks = tuple([right for right in (WRITE, SCHEMA) if right not in application.rights])
+    statement.context = replace(statement.context, session_role_id=role_of(application.rights))
     return statement
 
 

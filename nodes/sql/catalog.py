@@ -7,7 +7,6 @@ from collections.abc import Callable, Collection, Iterable
 from nodes.sql.databases import database_def, require_database
 from nodes.sql.schema import (
     COLLATION,
-    DATABASE,
     EXTENSION,
     FOREIGN_KEY,
     IMPLICIT_KINDS,
@@ -15,6 +14,7 @@ from nodes.sql.schema import (
     ROUTINES,
     SCHEMA,
     SEQUENCE,
+    SHARED_KINDS,
     TABLE,
     TRIGGER,
     VIEW,
@@ -90,7 +90,7 @@ class Catalog:
         """Leaves out the objects of schemas that are neither mentioned nor on the search path."""
         found = [self.by_name[name] for short_name in identifiers for name in self._by_short_name.get(short_name, ())]
         schemas = {name.partition(".")[0] for name in (*identifiers, *self.search_path)}
-        return _ordered(each for each in found if each.kind != DATABASE and not self._is_outside(each, schemas))
+        return _ordered(each for each in found if each.kind not in SHARED_KINDS and not self._is_outside(each, schemas))
 
     def _is_outside(self, entry: TableDef, schemas: set[str]) -> bool:
         """A dot within a name can only make this False."""

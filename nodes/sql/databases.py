@@ -38,7 +38,6 @@ def _statements(name: str, detail: DatabaseDef) -> list[str]:
     for setting, text in detail.settings:
         values = (schemas_in(text) or [""]) if setting == "search_path" else [text]
         found.append(f"ALTER {target} SET {quote(setting)} TO {', '.join(map(literal, values))}")
-    found += [f"ALTER {target} OWNER TO {quote(detail.owner)}"] if detail.owner else []
     return found + ([f"COMMENT ON {target} IS {literal(detail.comment)}"] if detail.comment else [])
 
 

@@ -295,6 +295,8 @@ class Plan(msgspec.Struct, array_like=True):
     database: list[tuple[str, int, int]] = []  # like `entries`, but no shard checks or locks it
     outline: str = ""  # see outline.py
     explain_format: str = "text"
+    grants: list[tuple[str, int]] = []  # the versions (0: absent) of further entries whose privileges it relies on
+    denial: ErrorInfo | None = None  # its role may only have it described
 
 
 # -- bound statements

@@ -163,6 +163,10 @@ def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
         entry = catalog.table(name)
         if entry is None or (entry.id, entry.version) != (id, version):
             return False
+    for name, version in binder.plan.grants:
+        entry = catalog.table(name)
+        if (0 if entry is None else entry.version) != version:
+            return False
     if binder.plan.catalog not in (-1, catalog.version):
         return False
     binder.valid_version = catalog.version
@@ -202,6 +206,8 @@ def _mixed_ddl_error() -> NotSupported:
 def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us: int) -> BoundStatement:
     if statement.is_described:
         return binder.describe()
+    if binder.plan.denial is not None:
+        raise StoreError.of(binder.plan.denial)
     if binder.arguments.has_bytes and not statement.from_json and not statement.as_text:
         binder.arguments.refuse_base64(statement.params)
     now_us = statement.now_us or now_us

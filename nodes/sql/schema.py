@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from txstore.protocol.namespaces import local_name
+from txstore.protocol.roles import NO_GRANTS, Privileges, Role
 from txstore.protocol.versions import VersionScan
 
 SMALLINT, INT, BIGINT, NUMERIC, REAL, DOUBLE = "SMALLINT", "INT", "BIGINT", "NUMERIC", "REAL", "DOUBLE PRECISION"
@@ -27,8 +28,8 @@ ROUTINES, TRIGGER = ("function", "procedure", "aggregate"), "trigger"
 EXTENSION, COLLATION = "extension", "collation"
 SEARCH_CONFIGURATION, SEARCH_DICTIONARY = "text search configuration", "text search dictionary"
 IMPLICIT_KINDS = (EXTENSION, SEARCH_CONFIGURATION, SEARCH_DICTIONARY)  # a statement can use these without their names
-DATABASE = "database"
-SHARED_KINDS = (DATABASE,)  # these belong to the cluster, and every database sees them
+DATABASE, ROLE = "database", "role"
+SHARED_KINDS = (DATABASE, ROLE)  # these belong to the cluster, and every database sees them
 IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
 
 SHARD_SLOTS = 1024
@@ -150,6 +151,10 @@ class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
     is_called: bool = False
 
 
+class RolesDef(msgspec.Struct, array_like=True, frozen=True, tag="roles"):
+    roles: tuple[Role, ...]
+
+
 class SequenceState(msgspec.Struct, array_like=True, frozen=True):
     """Says how far a sequence has come. Unless it `is_called`, `last_value` is also its next value."""
 
@@ -188,7 +193,6 @@ class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
     allows_connections: bool = True
     settings: tuple[tuple[str, str], ...] = ()
     comment: str = ""
-    owner: str = ""
     renames: int = 0
 
 
@@ -238,13 +242,16 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     sql_name: str = ""
     script: str = ""
     depends_on: tuple[str, ...] = ()
-    detail: IndexDef | ForeignKeyDef | SequenceDef | MaterializedViewDef | OnCommitDef | DatabaseDef | None = None
+    detail: (
+        IndexDef | ForeignKeyDef | SequenceDef | MaterializedViewDef | OnCommitDef | DatabaseDef | RolesDef | None
+    ) = None
     key_name: str = ""  # the constraint that a duplicate key violates
     complete_at: int = 0
     job_id: str = ""
     origin: TableOrigin | None = None
     first_id: int = 0
     gaps: tuple[int, ...] = ()
+    privileges: Privileges = NO_GRANTS
 
     def __hash__(self) -> int:
         """Lets a definition be the key of a cache, whatever the defaults of its columns are."""

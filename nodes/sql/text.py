@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.classifier import DDL, command_name, into_at, is_supported_ddl
+from txstore.protocol.classifier import DDL, changes_privileges, command_name, into_at, is_supported_ddl
 from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
 from txstore.protocol.requests import Params
 
@@ -213,6 +213,8 @@ def _explain_length(tokens: list[Token]) -> int:
 def _kind(tokens: list[Token], is_explained: bool) -> str:
     head = [token.text for token in tokens[:8]]
     if (is_supported_ddl(head) or into_at([token.text for token in tokens])) and not is_explained:
+        return DDL
+    if changes_privileges([token.text for token in tokens]) and not is_explained:
         return DDL
     if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS

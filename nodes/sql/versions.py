@@ -22,7 +22,16 @@ def schema_object(stored: TableDef) -> SchemaObject:
     needs = list(entry.depends_on)
     namespace = entry.detail.namespace if isinstance(entry.detail, DatabaseDef) else ""
     return SchemaObject(
-        entry.id, entry.name, kind, entry.version, entry.sql_name, entry.script, needs, shard_by, namespace
+        entry.id,
+        entry.name,
+        kind,
+        entry.version,
+        entry.sql_name,
+        entry.script,
+        needs,
+        shard_by,
+        namespace,
+        entry.privileges,
     )
 
 

@@ -32,6 +32,7 @@ from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.roles import SET_ROLES, system_statement
 from txstore.server.config.authority import Subject
 from txstore.server.config.data_dir import DataDir, Topology
 
@@ -353,6 +354,7 @@ class LocalCluster:
                 operator.cancel(each.id)
             drop_everything(operator)
             operator.execute("DROP TABLE IF EXISTS txstore_system_state")
+            operator.execute(system_statement(SET_ROLES, (operator.access_summary([]).version, [])))
         database = DataDir(self.directory).database_file.name
         for pattern in (f"{database}*", "logs/*", "broker/queue/*"):
             for file in self.directory.glob(pattern):

@@ -33,6 +33,7 @@ from txstore.client.transaction import AsyncTransaction, run_with_retries
 from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
+from txstore.protocol.roles import AccessSummary
 from txstore.protocol.samples import Sample
 from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
@@ -331,6 +332,13 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         while page := (await self._call(make_request, messages.DefinitionsResponse, timeout)).definitions:
             found.extend(page)
         return found
+
+    async def access_summary(self, roles: list[int], timeout: float | None = None) -> AccessSummary:
+        """Tells the cluster's own programs what the roles with these ids own or were granted."""
+        response = await self._call(
+            lambda n, ms: messages.AccessRequest(n, roles, ms), messages.AccessResponse, timeout
+        )
+        return response.summary
 
     async def versions(self, scan: VersionScan, timeout: float | None = None) -> VersionsPage:
         """Returns a page of what backups consist of. Raises SnapshotTooOld, or Forbidden for any user but 0."""

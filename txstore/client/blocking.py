@@ -260,6 +260,7 @@ class Cluster:
     databases = _blocking(BaseCluster.databases)
     tables = _blocking(BaseCluster.tables)
     definitions = _blocking(BaseCluster.definitions)
+    access_summary = _blocking(BaseCluster.access_summary)
     table = _blocking(BaseCluster.table)
     shards = _blocking(BaseCluster.shards)
     transfer_leader = _blocking(BaseCluster.transfer_leader)

@@ -86,7 +86,7 @@ class Subscription:
 
     def _saved_position(self, lock: Lock) -> str:
         self._create_table()
-        for (position,) in get_cluster().query("SELECT position FROM txstore_feeds WHERE name = $1", [self.name]):
+        for (position,) in get_cluster().query(library_sql.FEED_FIND, [self.name]):
             return str(position)
         return self._save(lock, get_cluster().changes(self.table, until=1).position)
 

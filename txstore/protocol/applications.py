@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import re
+from functools import lru_cache
+
+from txstore.protocol.roles import ADMIN, READER, WRITER
 
 READ, WRITE, SCHEMA, MONITOR = "read", "write", "schema", "monitor"
 ATOMIC, LOCKS, FEEDS, MAPREDUCE = "atomic", "locks", "feeds", "mapreduce"
@@ -29,6 +32,17 @@ def limit_of(user: int, limit: int) -> int:
 def sql_user_right(user: int) -> str:
     """Returns the right to add decisions to the transactions of this user of the SQL server."""
     return f"sql-user-{user}"
+
+
+def role_right(role: int) -> str:
+    """Returns the mark of an application that has only the privileges of this role."""
+    return f"role-{role}"
+
+
+@lru_cache(maxsize=1_000)
+def role_of(rights: frozenset[str]) -> int:
+    named = [int(each.removeprefix("role-")) for each in rights if each.startswith("role-")]
+    return named[0] if named else ADMIN if SCHEMA in rights else WRITER if WRITE in rights else READER
 
 
 def decision_prefix(user: int) -> str:

@@ -52,6 +52,9 @@ _SUPPORTED_DDL = re.compile(
     r"|alter domain|alter schema .+ rename|alter type (\S+ \. )?\S+ (rename|set schema)|reindex (table|index)"
     r"|(create|drop) (schema|type|domain)|alter type (\S+ \. )?\S+ add value|truncate|comment on) "
 )
+_PRIVILEGES = re.compile(
+    "(grant|revoke|alter default privileges|(reassign|drop) owned|alter system (roles|privileges)) "
+)
 _MAY_WRITE = re.compile(r"\b(for|nextval|setval|into|pg_notify)\b", re.I)
 
 
@@ -65,6 +68,10 @@ def classify(tokens: list[str]) -> tuple[str, str]:
         return UTILITY, first.upper()
     if into_at(tokens) or (first == "create" and _is_table_from_query(tokens)):
         return DDL, "CREATE TABLE AS"
+    if tag := _role_command(tokens):
+        return UTILITY, tag
+    if first in ("grant", "revoke", "reassign") or tokens[:3] == ["alter", "default", "privileges"]:
+        return DDL, command_name(tokens)
     if first in _DDL:
         if tokens[1:3] == ["materialized", "view"]:
             return DDL, f"{first.upper()} MATERIALIZED VIEW"
@@ -108,6 +115,20 @@ def creates_temporary(tokens: list[str]) -> bool:
     head = tokens[(at := into_at(tokens)) : at + 12]
     is_marked = any(one in ("create", "replace", "into") and two in _TEMPORARY for one, two in pairwise(head))
     return is_marked or any(each.strip('"') == "pg_temp" for each in head)
+
+
+def _role_command(tokens: list[str]) -> str:
+    """Returns the tag of a statement that changes roles or memberships, or ""."""
+    if tokens[0] in ("grant", "revoke"):
+        return "" if "on" in tokens else f"{tokens[0].upper()} ROLE"
+    is_role = tokens[0] in ("create", "alter", "drop") and tokens[1:2] in (["role"], ["user"], ["group"])
+    return f"{tokens[0].upper()} ROLE" if is_role and tokens[1:3] != ["user", "mapping"] else ""
+
+
+def changes_privileges(tokens: list[str]) -> bool:
+    """Returns whether a statement changes only the owners or the privileges of objects."""
+    is_owner_change = tokens[0] == "alter" and tokens[-3:-1] == ["owner", "to"]
+    return (is_owner_change or _PRIVILEGES.match(" ".join(tokens[:4])) is not None) and not _role_command(tokens)
 
 
 def command_name(tokens: list[str]) -> str:

@@ -32,6 +32,7 @@ LOCK_LIST_ONE, LOCK_LIST_ALL = _LIST.format("name = $1"), _LIST.format("name > $
 # -- subscriptions, for txstore/feeds/subscription.py
 
 FEED_CREATE = "CREATE TABLE IF NOT EXISTS txstore_feeds (name TEXT PRIMARY KEY, position TEXT NOT NULL)"
+FEED_FIND = "SELECT position FROM txstore_feeds WHERE name = $1"
 FEED_DELETE = "DELETE FROM txstore_feeds WHERE name = $1"
 FEED_INSERT = "INSERT INTO txstore_feeds VALUES ($1, $2)"
 

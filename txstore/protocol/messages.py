@@ -14,6 +14,7 @@ import msgspec
 from txstore.errors import ErrorInfo
 from txstore.protocol import requests
 from txstore.protocol.feed import Changes
+from txstore.protocol.roles import ADMIN, AccessSummary
 from txstore.protocol.samples import Sample
 from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload
@@ -261,6 +262,19 @@ class DefinitionsResponse(msgspec.Struct, array_like=True, tag=39):
     definitions: list[requests.SchemaObject]
 
 
+class AccessRequest(ClientMessage, array_like=True, tag=274):
+    """Asks what the `roles` own or were granted. It is answered like TablesRequest."""
+
+    request_id: int
+    roles: list[int]
+    timeout_ms: int
+
+
+class AccessResponse(msgspec.Struct, array_like=True, tag=275):
+    request_id: int
+    summary: AccessSummary
+
+
 class ChangesRequest(ClientMessage, array_like=True, tag=202):
     """Asks for a page of a table's changes (txstore/client/feeds.py). The answer is ChangesResponse or
     ErrorResponse."""
@@ -273,6 +287,7 @@ class ChangesRequest(ClientMessage, array_like=True, tag=202):
     wait_ms: int
     timeout_ms: int
     database: str = requests.DEFAULT_DATABASE
+    role_id: int = ADMIN  # a node sets this for an application
 
 
 class ChangesResponse(msgspec.Struct, array_like=True, tag=203):
@@ -371,12 +386,12 @@ FromClient = (
     | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
     | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DatabasesRequest
     | DefinitionsRequest | ChangesRequest
-    | VersionsRequest
+    | VersionsRequest | AccessRequest
 )  # fmt: skip
 ToClient = (
     AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse
     | TransactionsResponse | TraceResponse | TablesResponse | ShardsResponse | TransferLeaderResponse
     | ChangeNodesResponse | AnnotateResponse | CommitsResponse | MetricsResponse | WorkloadResponse
     | DatabasesResponse
-    | DefinitionsResponse | ChangesResponse | VersionsResponse
+    | DefinitionsResponse | ChangesResponse | VersionsResponse | AccessResponse
 )  # fmt: skip

@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 
 from txstore.protocol.effects import Effect
+from txstore.protocol.roles import ADMIN, NO_GRANTS, Privileges
 
 Value = Any
 Params = list[Value] | dict[str, Value]
@@ -90,6 +91,9 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     thresholds: tuple[tuple[str, str], ...] = ()  # those of TRIGRAM_THRESHOLDS that the session has changed
     temp_schema: str = ""  # that of the SQL session, which is also on the search path (temporary.py)
     refilled: str = ""  # the statement may write the materialized view with this SQL name; "*" stands for all
+    role: str = ""  # as after SET ROLE
+    role_id: int = ADMIN  # the node sets this and the next one
+    session_role_id: int = ADMIN
 
 
 DEFAULT_CONTEXT = StatementContext()
@@ -307,6 +311,7 @@ class SchemaObject(msgspec.Struct, array_like=True, frozen=True):
     needs: list[str]
     shard_by: list[str]
     namespace: str = ""  # only a database has this, and the names of its objects begin with it
+    privileges: Privileges = NO_GRANTS
 
 
 class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -4,6 +4,7 @@ from django.conf import settings
 from django.db import models
 
 READ, WRITE, OPERATE = "txstore.read", "txstore.write", "txstore.operate"
+CONNECT, CREATE_DATABASE = "txstore.connect", "txstore.create_database"
 
 
 class Store(models.Model):
@@ -16,6 +17,8 @@ class Store(models.Model):
             ("read", "May read the store"),
             ("write", "May read and write the store"),
             ("operate", "May say who leads and which nodes there are"),
+            ("connect", "May connect without having any privilege"),
+            ("create_database", "May create databases"),
         ]
 
 
@@ -69,6 +72,21 @@ class SqlPassword(models.Model):
 
     def __str__(self) -> str:
         return f"the SQL password of user {self.pk}"
+
+
+class RoleOptions(models.Model):
+    """Holds what SQL may give a role, and Django's models cannot: defaults for its sessions, and the ids of roles that
+    it is a member of, other than the groups of a user."""
+
+    role = models.BigIntegerField(primary_key=True)
+    member_of = models.JSONField(default=list)
+    settings = models.JSONField(default=dict)
+
+    class Meta:
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return f"the options of role {self.pk}"
 
 
 class AdminToken(models.Model):

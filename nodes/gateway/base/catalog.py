@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from nodes.core.engine import Engine
 from nodes.sql.databases import database_def, find_database
 from nodes.sql.feed import Lineage
-from nodes.sql.schema import CATALOG_TABLE, TABLE, TableDef
+from nodes.sql.schema import CATALOG_TABLE, ROLE, TABLE, TableDef
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 
@@ -87,7 +87,7 @@ class Catalog:
     def objects(self) -> list[TableDef]:
         """Returns the entries that users have created and that are complete, in any order."""
         entries = [] if self._engine is None else self._engine.tables()
-        return [each for each in entries if not each.job_id and each.id != CATALOG_TABLE]
+        return [each for each in entries if not each.job_id and each.id != CATALOG_TABLE and each.kind != ROLE]
 
     @property
     def user_tables(self) -> dict[str, TableDef]:

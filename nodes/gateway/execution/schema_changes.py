@@ -55,6 +55,8 @@ class SchemaChanger:
         self.job_id = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
         texts = [each.sql for each in statements]
         first = statements[0]
+        if any(each.context.role_id != first.context.role_id for each in statements):
+            raise NotSupported("schema changes of different roles in one request: send them one by one")
         self._request = DdlRequest(texts, host.shards, now_us, self.job_id, times=first.times, session=first.session)
         self._request.context = first.context
         self._request.is_restore = first.is_restore

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nodes.core.limits import MAX_BYTES, bytes_of
 from nodes.core.work import Work
+from nodes.gateway.base.authorizer import GRANTED, READS_ALL, Authorizer
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.ownership import missing_right
@@ -62,6 +63,7 @@ class StatementProcessor:
     ) -> None:
         self.plans = PlanCache()
         self.statistics = StatementStatistics(host.node, host.boot, catalog.table_of)
+        self.authorizer = Authorizer(catalog)
         self._host = host
         self._catalog = catalog
         self._rpc = rpc
@@ -80,10 +82,13 @@ class StatementProcessor:
     ) -> list[BoundStatement]:
         """Returns the statements bound to their parameters. With `catalog_ts`, it uses the catalog as of then. A
         transaction that has changed the schema passes its `private` one."""
+        reach = self._reach_of(statements, user)
+        is_current = reach == GRANTED  # no shard would notice that a membership or a past read's privilege is revoked
+        if is_current:
+            await self._refresh_roles(statements, user, deadline)
         if any(each.appends_timestamp for each in statements):
             await self._attempts.fetch_timestamp(deadline)
             statements = [_with_time(each, self._attempts.newest_ts) for each in statements]
-        is_current = False
         while True:
             found = None if catalog_ts else self._bind_inline(statements, now_us, private)
             if found is None:
@@ -95,9 +100,10 @@ class StatementProcessor:
             is_unchecked = (
                 found.may_be_stale if found.error is not None else any(each.catalog >= 0 for each in found.bounds)
             )
-            if is_current or not is_unchecked:
+            needs_grants = reach == READS_ALL and not all(each.reads_only for each in found.bounds)
+            if is_current or not (is_unchecked or needs_grants):
                 break
-            await self.refresh_catalog(deadline)
+            await self._refresh_roles(statements, user, deadline)
             is_current = True
         if found.error is not None:
             raise StoreError.of(found.error)
@@ -106,6 +112,16 @@ class StatementProcessor:
             if statements[at].lacks:
                 _check_rights(bound, statements[at].lacks)
         return found.bounds
+
+    def _reach_of(self, statements: list[Statement], user: int) -> int:
+        try:
+            return self.authorizer.assign_roles(statements, user)
+        except StoreError:  # a newer catalog may know the role
+            return GRANTED
+
+    async def _refresh_roles(self, statements: list[Statement], user: int, deadline: int) -> None:
+        await self.refresh_catalog(deadline)
+        self.authorizer.assign_roles(statements, user)
 
     async def wait_for(self, time: AsOf, deadline: int) -> int:
         """Returns the newest timestamp once the oracle has reached that time, or at once if it is far in the future."""

@@ -3,7 +3,6 @@
 -- a user's statement can call any function, but no procedure of ours (sandbox.py).
 
 CREATE ROLE txstore LOGIN IN ROLE pg_maintain;
-GRANT CREATE ON SCHEMA public TO txstore;
 
 -- Puts a function with this body in the place of a built-in one, which gets the prefix txstore_real_. Changing the
 -- built-in one would have no effect, because PostgreSQL finds its code by its id.
@@ -42,7 +41,7 @@ CREATE FUNCTION pg_catalog.txstore_shares_setting(name text) RETURNS bool IMMUTA
     RETURN name ~* ('^(server_.*|max_(function_args|identifier_length|index_keys|prepared_transactions)|block_size'
         '|integer_datetimes|in_hot_standby|is_superuser|lc_.*|timezone.*|(date|interval)style|search_path|bytea_output'
         '|default_text_search_config|standard_conforming_strings|backslash_quote|array_nulls|transform_null_equals'
-        '|quote_all_identifiers|xml.*|password_encryption|role|session_replication_role)$');
+        '|quote_all_identifiers|xml.*|password_encryption|session_replication_role)$');
 
 -- Returns whether a setting is an application's own, such as app.tenant.
 CREATE FUNCTION pg_catalog.txstore_is_custom(name text) RETURNS bool IMMUTABLE LANGUAGE sql
@@ -64,13 +63,7 @@ CREATE FUNCTION pg_catalog.txstore_fact(key text, asker text) RETURNS text STABL
     RETURN txstore_session() ->> key;
 END $$;
 
--- The role txstore owns all objects. One of these two stands for the client's user.
-CREATE ROLE txstore_writer LOGIN IN ROLE txstore;
-CREATE ROLE txstore_reader LOGIN IN ROLE pg_read_all_data;
-CREATE FUNCTION pg_catalog.txstore_role() RETURNS name STABLE LANGUAGE sql
-    RETURN coalesce('txstore_' || (txstore_session() ->> 'role'), 'txstore')::name;
-
-DO $$ DECLARE name text; each record; arguments text[]; BEGIN
+DO $$ DECLARE name text; each record; BEGIN
     CALL txstore_replace('current_database()',
         $b$RETURN (SELECT facts ->> 'datname' FROM txstore_databases WHERE (facts -> 'is_current')::bool)$b$);
     CALL txstore_replace('pg_my_temp_schema()', $b$RETURN coalesce(to_regnamespace(txstore_session() ->> 'temp')::oid, 0)$b$);
@@ -81,9 +74,13 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
     CALL txstore_replace('"current_schema"()', 'RETURN (current_schemas(false))[1]');
     CALL txstore_replace('pg_backend_pid()', $b$RETURN txstore_fact('pid', 'pg_backend_pid')$b$);
     CALL txstore_replace('pg_client_encoding()', $b$RETURN current_setting('client_encoding')$b$);
-    FOREACH name IN ARRAY '{current_user, session_user, getpgusername}'::text[] LOOP
-        CALL txstore_replace(format('%I()', name)::regprocedure, format($b$RETURN txstore_fact('user', %L)$b$, name));
+    -- A pass computes defaults as the login txstore. These settings come from txstore_set_role.
+    FOREACH name IN ARRAY '{current_user, getpgusername}'::text[] LOOP
+        CALL txstore_replace(format('%I()', name)::regprocedure, $b$RETURN coalesce(nullif(CURRENT_USER, 'txstore'),
+            pg_get_userbyid(nullif(txstore_real_current_setting('txstore.role', true), '')::oid))$b$);
     END LOOP;
+    CALL txstore_replace('"session_user"()',
+        $b$RETURN pg_get_userbyid(nullif(txstore_real_current_setting('txstore.session_role', true), '')::oid)$b$);
     FOREACH name IN ARRAY '{pg_cursor, pg_prepared_statement}'::text[] LOOP
         CALL txstore_replace(format('%I()', name)::regprocedure, format($b$RAISE feature_not_supported
             USING MESSAGE = '%ss, unless a SELECT in an SQL session names it'$b$, name));
@@ -113,45 +110,36 @@ DO $$ DECLARE name text; each record; arguments text[]; BEGIN
                 WHEN own ~ '^\d+ *.B$' AND s.unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
                 ELSE coalesce(own, s.setting) END)) AS shown
         WHERE own IS NOT NULL OR txstore_shares_setting(s.name)$b$);
-    -- Every writer has the rights of the owner, and so sees its own name.
-    CALL txstore_replace('pg_get_userbyid(oid)', $b$RETURN coalesce(CASE
-        WHEN replace(txstore_real_pg_get_userbyid($1), '_writer', '') = replace(txstore_role(), '_writer', '')
-        THEN (txstore_session() ->> 'user')::name END, txstore_real_pg_get_userbyid($1))$b$);
-    -- The functions that check privileges take the names of the client's user and of its database.
-    FOR each IN SELECT oid, proname, proargtypes, pronargs, pronargs = min(pronargs) OVER (PARTITION BY proname) AS is_own
-        FROM pg_proc WHERE proname ~ '^(has_.*_privilege|pg_has_role)$'
-    LOOP
-        arguments := ARRAY(SELECT format(CASE
-            WHEN type = 'name'::regtype
-                THEN $b$CASE $%1$s WHEN txstore_session() ->> 'user' THEN txstore_role() ELSE $%1$s END$b$
-            WHEN type = 'text'::regtype AND each.proname ~ 'database'
-                THEN $b$coalesce((SELECT txstore_real_current_database()::text FROM pg_database WHERE datname = $%1$s), $%1$s)$b$
-            WHEN type = 'oid'::regtype AND each.proname ~ 'database' AND n = each.pronargs - 1
-                THEN $b$(SELECT txstore_real_current_database()::text FROM pg_database WHERE oid = $%s)$b$
-            ELSE '$%s' END, n) FROM unnest(each.proargtypes) WITH ORDINALITY AS a (type, n));
-        CALL txstore_replace(each.oid, format('RETURN txstore_real_%s(%s%s)', each.proname,
-            CASE WHEN each.is_own THEN 'txstore_role(), ' END, array_to_string(arguments, ', ')));
+    FOR each IN SELECT oid, proargtypes AS types, pronargs AS n FROM pg_proc WHERE proname = 'has_database_privilege' LOOP
+        CALL txstore_replace(each.oid, format('RETURN txstore_has_database_privilege(%s, %s, $%s)',
+            CASE WHEN each.n = 2 THEN 'CURRENT_USER' WHEN each.types[0] = 'oid'::regtype THEN 'pg_get_userbyid($1)' ELSE '$1' END,
+            format(CASE each.types[each.n - 2] WHEN 'text'::regtype THEN '$%s'
+                ELSE '(SELECT datname::text FROM pg_database WHERE oid = $%s)' END, each.n - 1), each.n));
     END LOOP;
 END $$;
 CREATE FUNCTION pg_catalog."user"() RETURNS name STABLE LANGUAGE sql RETURN "current_user"();
 CREATE FUNCTION pg_catalog."current_role"() RETURNS name STABLE LANGUAGE sql RETURN "current_user"();
 CREATE FUNCTION pg_catalog."current_catalog"() RETURNS name STABLE LANGUAGE sql RETURN current_database();
 
--- The catalogs show the store's databases and the client's user, and the system's views use the new functions.
+-- One item has all that a grantor gives a grantee. Only its text can say which privileges are grantable.
+CREATE FUNCTION pg_catalog.txstore_acl_from_json(acl jsonb) RETURNS aclitem[] STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    RETURN CASE WHEN acl <> 'null' THEN ARRAY(SELECT CASE g ->> 3 WHEN '' THEN makeaclitem(grantee, grantor, g ->> 2, false)
+        ELSE format('%s=%s%s/%s', grantee::regrole, substring(makeaclitem(0, 10, g ->> 2, false)::text, '=(.*)/'),
+            substring(makeaclitem(0, 10, g ->> 3, true)::text, '=(.*)/'), grantor::regrole)::aclitem END
+        FROM jsonb_array_elements(acl) AS g, CAST(g ->> 0 AS oid) AS grantee, CAST(g ->> 1 AS oid) AS grantor) END;
+END $$;
+
+-- The catalogs show the store's databases, and the system's views use the new functions.
 ALTER TABLE pg_database RENAME TO txstore_real_pg_database;
 CREATE VIEW pg_catalog.pg_database AS SELECT shown.*, d.tableoid
-    FROM txstore_real_pg_database AS d, txstore_databases, jsonb_populate_record(d, facts || jsonb_build_object(
-        'datdba', coalesce(to_regrole(quote_ident(facts ->> 'owner'))::oid, d.datdba), 'datacl', NULL)) AS shown
+    FROM txstore_real_pg_database AS d, txstore_databases, jsonb_populate_record(d,
+        facts || jsonb_build_object('datacl', txstore_acl_from_json(facts -> 'acl'))) AS shown
     WHERE d.datname = txstore_real_current_database();
 GRANT SELECT ON pg_catalog.pg_database TO PUBLIC;
-CREATE VIEW pg_catalog.txstore_roles AS SELECT * FROM pg_authid WHERE rolname !~ '^txstore_'
-    UNION ALL SELECT shown.* FROM pg_authid AS a, json_extract_path_text(txstore_session(), 'user') AS own,
-        json_populate_record(a, json_build_object('rolname', own)) AS shown
-    WHERE a.rolname = txstore_role() AND own NOT IN (SELECT rolname FROM pg_authid);
 DO $$ DECLARE view regclass; old text; new text; BEGIN
     FOR view, old IN SELECT oid, pg_get_viewdef(oid) FROM pg_class WHERE relkind = 'v' AND relname <> 'pg_database' LOOP
-        new := CASE WHEN view::text IN ('pg_roles', 'pg_shadow') THEN replace(old, 'pg_authid', 'txstore_roles')
-            ELSE regexp_replace(old, 'txstore_real_(?!has_|pg_has_)', '', 'g') END;
+        new := replace(old, 'txstore_real_', '');
         CONTINUE WHEN new = old;
         EXECUTE format('CREATE OR REPLACE VIEW %s AS %s', (pg_identify_object('pg_class'::regclass, view, 0)).identity, new);
     END LOOP;
@@ -247,10 +235,6 @@ CREATE PROCEDURE pg_catalog.txstore_claim(OUT is_claimed bool) SECURITY DEFINER 
         WHERE datname = txstore_real_current_database() AND pid <> txstore_real_pg_backend_pid()
             AND usesysid = 'txstore'::regrole;
     PERFORM txstore_real_pg_advisory_lock(0);
-    IF NOT has_database_privilege('txstore', txstore_real_current_database(), 'CREATE') THEN
-        EXECUTE format('GRANT CREATE ON DATABASE %1$I TO txstore; REVOKE TEMPORARY ON DATABASE %1$I FROM PUBLIC',
-            txstore_real_current_database());
-    END IF;
     is_claimed := true;
 EXCEPTION WHEN lock_not_available THEN is_claimed := false;
 END $$;

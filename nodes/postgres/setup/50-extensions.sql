@@ -58,7 +58,6 @@ CREATE PROCEDURE pg_catalog.txstore_load_extension(extension text, script text) 
             RETURNING tableoid, oid, extnamespace)
         INSERT INTO pg_depend SELECT tableoid, oid, 0, 'pg_namespace'::regclass, extnamespace, 0, 'n' FROM new;
     END IF;
-    UPDATE pg_extension SET extowner = 'txstore'::regrole WHERE extname = extension;
 END $$;
 
 CREATE VIEW pg_catalog.txstore_members (class, id, extension) AS SELECT classid, objid, refobjid FROM pg_depend

@@ -20,11 +20,13 @@ from nodes.sql.catalog import Catalog, closure
 from nodes.sql.databases import all_databases, database_def, database_entry, find_database, require_database
 from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, commit_of
 from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.privileges import ROLES_ENTRY, Roles, with_owner
 from nodes.sql.schema import SEQUENCE, SHARED_KINDS, TABLE, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.database_commands import COMMENT, CREATE, DROP, RENAME, SET, DatabaseCommand
 from txstore.protocol.namespaces import BUILT_IN, local_name, marker_name, namespace_of, new_namespace
+from txstore.protocol.roles import ADMIN, Privileges
 
 MAX_DATABASES = 1_000  # every embedded database lists them all
 _ALTERABLE = {"owner", "is_template", "allow_connections", "connection_limit", "tablespace"}
@@ -41,6 +43,7 @@ class DatabasePlanner:
 
     def __init__(self, request: DdlRequest, command: DatabaseCommand, entries: Catalog) -> None:
         self._request, self._command, self._entries = request, command, entries
+        self._roles, self._role = Roles(entries.table(ROLES_ENTRY)), request.context.role_id
 
     def plan(self) -> DdlPlan:
         command = self._command
@@ -52,11 +55,28 @@ class DatabasePlanner:
         if command.action == DROP and command.options["if exists"] and self._find(command.name) is None:
             return self._change([])
         old = require_database(self._entries.table, command.name)
+        self._require_member(old.privileges.owner, f"must be owner of database {command.name}")
+        if "owner" in command.options:
+            self._require_createdb("change owner of")
+            old = replace(old, privileges=with_owner(old.privileges, self._new_owner()))
         if command.action == DROP:
             return self._drop(old)
         if command.action == RENAME:
             return self._rename(old, command.value or "")
         return self._change([database_entry(command.name, self._altered(database_def(old)), old)])
+
+    def _require_member(self, role: int, message: str) -> None:
+        if not self._roles.is_member(self._role, role):
+            raise BadRequest(message, sqlstate="42501")
+
+    def _require_createdb(self, action: str) -> None:
+        if self._role not in self._roles.by_id or not self._roles.by_id[self._role].may_create_databases:
+            self._require_member(ADMIN, f"permission denied to {action} database")
+
+    def _new_owner(self) -> int:
+        owner = self._roles.named(name := self._command.options.get("owner", "current_user"), self._request.context)
+        self._require_member(owner, f'must be able to SET ROLE "{name}"')
+        return owner
 
     def _find(self, name: str) -> TableDef | None:
         return find_database(self._entries.table, name)
@@ -90,13 +110,16 @@ class DatabasePlanner:
         return replace(self._change([_marker(old, self._request.job_id)]), needs_clean_up=True)
 
     def _rename(self, old: TableDef, name: str) -> DdlPlan:
+        self._require_createdb("rename")
         self._refuse_existing(name)
         if old.short_name == self._request.context.database:
             raise NotSupported("current database cannot be renamed")
         if old.short_name in BUILT_IN:
             raise NotSupported(f"renaming the built-in database {old.short_name}: use it as a TEMPLATE")
         detail = replace(database_def(old), renames=database_def(old).renames + 1)
-        return self._change([database_entry(name, detail, old), replace(_marker(old, ""), id=0)])
+        return self._change(
+            [database_entry(name, detail, old), replace(_marker(old, ""), id=0, privileges=Privileges())]
+        )
 
     def _refuse_existing(self, name: str) -> None:
         if self._find(name) is not None:
@@ -106,8 +129,14 @@ class DatabasePlanner:
         name, options, entries = self._command.name, self._command.options, self._entries
         if (template := self._find(options.get("template", "template1"))) is None:
             raise BadRequest(f'template database "{options["template"]}" does not exist', sqlstate="3D000")
+        self._require_createdb("create")
+        if not database_def(template).is_template:
+            self._require_member(
+                template.privileges.owner, f'permission denied to copy database "{template.short_name}"'
+            )
         detail = DatabaseDef(new_namespace(name, entries.version + 1), _locale(template, options))
         new = database_entry(name, _with_options(detail, options, {"template", *_ALTERABLE, *_LOCALE, *_FIXED}))
+        new = replace(new, privileges=Privileges(self._new_owner(), defaults=template.privileges.defaults))
         self._refuse_existing(name)
         if len(all_databases(entries.by_name.values())) >= MAX_DATABASES:
             raise TooLarge(f"a cluster has at most {MAX_DATABASES} databases: drop one, or use schemas")
@@ -169,7 +198,6 @@ def _with_options(old: DatabaseDef, options: dict[str, str], known: set[str]) ->
             raise NotSupported(f"a database with {option.upper()} {value[:80]}: leave out this option")
     return replace(
         old,
-        owner=options.get("owner", old.owner),
         is_template=_boolean(options, "is_template", old.is_template),
         allows_connections=_boolean(options, "allow_connections", old.allows_connections),
     )

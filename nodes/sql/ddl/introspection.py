@@ -25,6 +25,7 @@ from nodes.sql.pushdown.expressions import (
 from nodes.sql.values import collations, foreign_keys, types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import TimeSettings
+from txstore.protocol.roles import NO_GRANTS, Privileges
 
 MAX_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
 PLACEHOLDER_COLUMNS = (schema.ColumnDef("one", schema.BIGINT, True), schema.ColumnDef("next", schema.BIGINT, True))
@@ -104,6 +105,7 @@ class PgObject(msgspec.Struct):
     depends_on: list[int] = msgspec.field(default_factory=list, name="needs")
     dependency_names: list[str] = []
     timing: int = schema.IMMEDIATE
+    privileges: Privileges = NO_GRANTS
     # tables; a rewrite gives a table another `filenode`
     filenode: int = msgspec.field(default=0, name="file")
     columns: list[PgColumn] = []
@@ -153,7 +155,7 @@ class MappedTable(msgspec.Struct):
 def entry(obj: PgObject, detail: Any = None) -> schema.TableDef:
     return schema.TableDef(
         0, obj.name, 0, 1, PLACEHOLDER_COLUMNS, (0,), (0,), (), obj.kind, obj.short_name,
-        obj.sql_name, obj.script, tuple(obj.dependency_names), detail,
+        obj.sql_name, obj.script, tuple(obj.dependency_names), detail, privileges=obj.privileges,
     )  # fmt: skip
 
 

@@ -32,6 +32,7 @@ from nodes.sql.schema import (
     CATALOG_TABLE,
     DATABASE,
     NO_LAYER,
+    ROLE,
     SEQUENCE,
     SYSTEM_TABLE,
     TABLE,
@@ -91,7 +92,7 @@ def commit_of(
         for each in put
     ]
     sizes = [len(msgspec.msgpack.encode(each)) for each in stamped]
-    if max(sizes, default=0) > MAX_DEFINITION_BYTES:
+    if max(sizes, default=0) > MAX_DEFINITION_BYTES and stamped[0].kind != ROLE:
         raise NotSupported(f"a definition of over {MAX_DEFINITION_BYTES} bytes (names, defaults, CHECKs)")
     if sum(sizes) > MAX_CHANGE_BYTES:
         raise TooLarge(f"the changed definitions have over {MAX_CHANGE_BYTES} bytes together: split the request")
@@ -211,8 +212,11 @@ class DdlPlan(msgspec.Struct, array_like=True):
     fill: Fill | None = None
 
 
-def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames) -> DdlPlan:
-    """Raises NotSupported for features that the store does not have."""
+def plan_change(
+    request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames, built_in: Sequence[TableDef] = ()
+) -> DdlPlan:
+    """`built_in` has further changed entries, for which the embedded database lists no objects.
+    Raises NotSupported for features that the store does not have."""
     diff = SchemaDiff(dry_run, entries, names, request.seq_states, request.empty_tables)
     put, dropped = diff.changed(), diff.dropped()
     changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]})
@@ -235,7 +239,7 @@ def plan_change(request: DdlRequest, entries: Catalog, dry_run: DryRun, names: T
         if diff.old[id].id in request.converted:
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
-    commit = commit_of(request, entries, [*put.values(), *others], dropped + abandoned)
+    commit = commit_of(request, entries, [*put.values(), *others, *built_in], dropped + abandoned)
     narrowed_sequences = [
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]

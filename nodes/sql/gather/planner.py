@@ -15,6 +15,7 @@ from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.roles import NO_GRANTS
 
 UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
 _FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number
@@ -170,7 +171,7 @@ class GatherPlanner:
 
 def without_ddl(entry: TableDef) -> TableDef:
     """Leaves out what only the embedded database needs."""
-    return msgspec.structs.replace(entry, script="", checks=())
+    return msgspec.structs.replace(entry, script="", checks=(), privileges=NO_GRANTS)
 
 
 def _is_circular(plan: GatherPlan, reference: ForeignKeyRef) -> bool:

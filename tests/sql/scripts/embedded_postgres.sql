@@ -58,7 +58,7 @@ TABLE pg_locks -- refused
 TABLE pg_stat_activity -- refused
 ALTER TABLE t ADD x bigint DEFAULT txid_current() -- refused
 -- Only PostgreSQL's protocol has sessions.
-SELECT current_user FROM t -- refused
+SELECT current_user FROM t
 SELECT pg_backend_pid() -- refused
 CREATE SCHEMA AUTHORIZATION current_user -- refused
 TABLE pg_cursors -- refused

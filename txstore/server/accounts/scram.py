@@ -18,12 +18,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from django.contrib.auth.hashers import make_password
 from django.contrib.auth.models import User
 from django.core.exceptions import ObjectDoesNotExist
 from django.db.models.signals import post_save
 from django.utils.crypto import salted_hmac
 
-from txstore.errors import StoreError
+from txstore.errors import NotSupported, StoreError
 from txstore.server.accounts import encryption
 from txstore.server.models import SqlPassword
 
@@ -33,6 +34,7 @@ MAX_CHARACTERS = 1_000  # normalizing a text can take quadratic time, so a longe
 
 _CLIENT_FIRST = re.compile(rb"((?:n|y|p=tls-server-end-point),,)(n=[^,]*,r=([!-+\--~]+)(?:,.*)?)")
 _CLIENT_FINAL = re.compile(rb"(c=([^,]*),r=([^,]*)(?:,.*)?),p=([A-Za-z0-9+/]{43}=)")
+_VERIFIER = re.compile(r"SCRAM-SHA-256\$4096:([A-Za-z0-9+/]{22}==)\$([A-Za-z0-9+/]{43}=):([A-Za-z0-9+/]{43}=)")
 _PROHIBITED = (
     stringprep.in_table_c21_c22, stringprep.in_table_c3, stringprep.in_table_c4, stringprep.in_table_c5,
     stringprep.in_table_c6, stringprep.in_table_c7, stringprep.in_table_c8, stringprep.in_table_c9,
@@ -68,6 +70,24 @@ def save_verifier(instance: User) -> None:
         _last.set(None)
         text = " ".join([*(part.hex() for part in last[1]), instance.password])
         SqlPassword.objects.update_or_create(user=instance, defaults={"encrypted": encryption.encrypt(text)})
+
+
+def hash_password(text: str | None) -> tuple[str, Verifier | None]:
+    """Returns Django's hash and the verifier for the PASSWORD of an SQL statement. If the text is a verifier itself, as
+    from psql's \\password, it does not open the admin. Raises NotSupported."""
+    if not text:
+        return make_password(None), None
+    if found := _VERIFIER.fullmatch(text):
+        return make_password(None), Verifier(*map(base64.b64decode, found.groups()))
+    if len(text) > MAX_CHARACTERS or re.fullmatch(r"md5[0-9a-f]{32}|SCRAM-SHA-256\$.*", text):
+        raise NotSupported(f"this form of a password: send its text, of up to {MAX_CHARACTERS} characters")
+    return make_password(text), new_verifier(text)
+
+
+def set_password(user: User, hashed: str, verifier: Verifier | None) -> None:
+    user.password = hashed
+    _last.set(verifier and (hashed, verifier))
+    user.save()
 
 
 def _on_saved(instance: User, update_fields: frozenset[str] | None, **_: Any) -> None:

@@ -14,11 +14,13 @@ from rest_framework.request import Request
 
 from txstore.protocol import ids
 from txstore.protocol.workload import owner_of
+from txstore.server.accounts.admission import PERMISSIONS, READ_SOME, WRITE_SOME, is_admitted
 from txstore.server.models import OPERATE, READ, WRITE
 
 RequiredPermissions = dict[str, str | tuple[str, ...]]
 
-ABORT_PERMISSIONS = (WRITE, OPERATE)
+ABORT_PERMISSIONS = (WRITE, OPERATE, WRITE_SOME)
+TABLE_PERMISSIONS: RequiredPermissions = {"GET": READ_SOME, "POST": WRITE_SOME}  # the nodes check each table
 DEFAULT_PERMISSIONS: RequiredPermissions = {"GET": READ, "POST": WRITE}
 DENIED_ACTIONS = {
     READ: "read the store: that requires the group readers or writers",
@@ -37,9 +39,13 @@ class HasPermission(BasePermission):
             "GET" if request.method == "HEAD" else request.method
         )
         any_of = (needed,) if isinstance(needed, str) else needed or ()
-        if any_of and not any(map(request.user.has_perm, any_of)):
+        if any_of and not has_any(request.user, any_of):
             raise PermissionDenied(denial_message(request, any_of[0]))
         return True
+
+
+def has_any(user: AbstractUser, needed: tuple[str, ...]) -> bool:
+    return any(is_admitted(user, each) if each in PERMISSIONS else user.has_perm(each) for each in needed)
 
 
 def ends_as_operator(user: AbstractUser, id: str) -> bool:
@@ -51,4 +57,4 @@ def ends_as_operator(user: AbstractUser, id: str) -> bool:
 
 def denial_message(request: Request, needed: str) -> str:
     """Returns the message for a missing permission."""
-    return f"The user {request.user.get_username()} may not {DENIED_ACTIONS[needed]}."
+    return f"The user {request.user.get_username()} may not {DENIED_ACTIONS[PERMISSIONS.get(needed, needed)]}."

@@ -50,6 +50,7 @@ def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str
         restored = _fill(cluster, snapshot, own + [each for each in shared if each.name not in present], jobs)
         if not table:
             _replace_system_rows(cluster, snapshot, shared)
+            _change_schema(cluster, schema.privileges(own))
     except (BackupError, StoreError, OSError) as error:
         advice = f"drop the table {new_name}, and begin again" if table else "begin again with an empty cluster"
         raise IncompleteRestore(f"{error}. The restore is incomplete: {advice}") from error

@@ -8,6 +8,7 @@ from psycopg.sql import Identifier
 from txstore.protocol import temporary
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
+from txstore.protocol.roles import NO_GRANTS, SET_PRIVILEGES, system_statement
 from txstore.protocol.versions import DefinitionVersion
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 from txstore.server.backups.archive import BackupError
@@ -22,6 +23,7 @@ _INTERNAL_TABLES = (
     "txstore_decisions",
     "txstore_selfcheck_",
     "txstore_system_host",
+    "txstore_system_roles",  # the servers derive it from the users
 )
 MAX_STATEMENTS = 500  # in one request; a wide table may have more comments
 
@@ -95,6 +97,12 @@ def pre_data(definitions: list[SchemaObject]) -> Requests:
 def post_data(definitions: list[SchemaObject]) -> Requests:
     """Foreign keys and triggers come last, so that tables and rows can be loaded in any order."""
     return [statements(each.script) for each in definitions if each.kind in (FOREIGN_KEY, TRIGGER)]
+
+
+def privileges(definitions: list[SchemaObject]) -> Requests:
+    """They name roles by their ids, so they fit only the users of the same backup."""
+    granted = [each for each in definitions if each.privileges != NO_GRANTS]
+    return [[system_statement(SET_PRIVILEGES, {each.name: each.privileges})] for each in granted]
 
 
 def _in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:

@@ -24,7 +24,7 @@ from txstore.protocol import classifier, ids
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import PAGE_ROWS, SPOOLED, PageRequest, Reply, Request, Result, Statement
 from txstore.server import store
-from txstore.server.models import WRITE
+from txstore.server.accounts.admission import WRITE_SOME, is_admitted
 
 TIMEOUT_S = 30
 MAX_CHARACTERS, MAX_STATEMENTS = 100_000, 100
@@ -83,10 +83,9 @@ def run(user: User, sql: str, max_rows: int, timeout_s: float, nonce: UUID | Non
 def _submit(user: User, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:
     if not 1 <= len(commands) <= MAX_STATEMENTS:
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
-    cluster, may_write = store.on_behalf_of(user), bool(key) and user.has_perm(WRITE)
+    cluster, may_write = store.on_behalf_of(user), bool(key) and is_admitted(user, WRITE_SOME)
     only_reads = all(each.kind == classifier.READ for each in commands)
-    role = "writer" if may_write else "reader"
-    session = json.dumps({"user": user.get_username(), "pid": 0, "role": role, "settings": {}})
+    session = json.dumps({"pid": 0, "settings": {}})
     statements = [Statement(each.sql, as_text=True, session=session) for each in commands]
     request = Request(statements, round(timeout_s * 1_000), read_only=None if may_write else True)
     request.key = key if may_write and not only_reads else ""  # a key would make a read take locks

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import DDL, READ, UTILITY, classify, creates_temporary, locks_rows
+from txstore.protocol.database_commands import setting_text
 from txstore.protocol.lexer import Token, is_long_string, name, split_statements, tokenize
 from txstore.server.pgwire.errors import sql_error
 
@@ -33,6 +34,11 @@ _STRING = re.compile(
     r"'(?P<plain>(?:[^']++|'')*+)'|[eE]'(?P<escaped>(?:[^'\\]++|\\.|'')*+)'|(?P<tag>\$\w{0,63}\$)(?P<raw>.*)(?P=tag)",
     re.S,
 )
+_SETTING_ALIASES = {
+    "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
+    "session authorization": "session_authorization", "authorization": "session_authorization",
+    "schema": "search_path", "xml option": "xmloption",
+}  # fmt: skip
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_(?!c_utf8)|information_schema|regclass|regtype|_description", re.I)
 _CONCURRENT = frozenset((kind, "concurrently") for kind in ("index", "table"))
@@ -60,6 +66,10 @@ class SqlCommand(NamedTuple):
     def count(self) -> int:
         """Returns the number of its parameters."""
         return max([int(placeholder.text[1:]) for placeholder in self.placeholders]) if self.placeholders else 0
+
+    @property
+    def manages_roles(self) -> bool:
+        return self.tag.endswith(" ROLE")
 
     @property
     def size(self) -> int:
@@ -264,6 +274,23 @@ class TokenStream:
             number = self.take("-", "+").strip("+") + (self.next().lstrip("0") or "0")
             return f"{number}.{self.next()}" if self.take(".") else number
         return None if self.take("null") else self.name()
+
+    def setting_name(self) -> str:
+        if phrase := self.take(*_SETTING_ALIASES):
+            return _SETTING_ALIASES[phrase]
+        name = self.name()
+        while self.take("."):
+            name += f".{self.name()}"
+        return name.lower()
+
+    def setting_value(self, name: str) -> str | None:
+        """Returns None for the default."""
+        values = list[str]()
+        self.take("to", "=")
+        if not (self.take("default") or (name == "timezone" and self.take("local"))):
+            while not values or self.take(","):
+                values.append(self.value() or "")
+        return setting_text(name, values) if values else None
 
     def skip_parentheses(self) -> None:
         """Skips to the end of the parentheses whose beginning was just read."""

@@ -22,7 +22,7 @@ from txstore.server.pgwire.commands import SqlCommand
 from txstore.server.pgwire.errors import FatalError, error_fields, sql_error
 from txstore.server.pgwire.portals import BINARY, Portal, PreparedStatement, formats_for
 from txstore.server.pgwire.session import SqlSession
-from txstore.server.pgwire.statements import cursors, utility
+from txstore.server.pgwire.statements import cursors, roles, utility
 from txstore.server.pgwire.store.result_sets import ResultSet, size_of
 from txstore.server.pgwire.users import MAX_INLINE_BYTES
 from txstore.server.pgwire.wire import messages, types
@@ -157,6 +157,8 @@ class ProtocolHandler:
                 session.check_not_failed(command)
                 name = f"{command.tag} CONCURRENTLY" if command.is_concurrent else command.tag
                 raise sql_error("25001", f"{name} cannot run inside a transaction block")
+            if len(parsed) > 1 and command.manages_roles:
+                raise roles.not_alone(command.tag)
             if command.placeholders:
                 raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
             is_autocommit = at == len(parsed) - 1 and not (command.kind == WRITE and self._may_fail_encoding(command))

@@ -34,6 +34,7 @@ from txstore.server.pgwire.wire import messages, startup
 from txstore.server.pgwire.wire.channel import ClientDisconnected, FrontendChannel
 from txstore.server.state import follower
 
+ROLE_CHECK_MS = 3_000
 MAX_CONNECTIONS, MAX_UNAUTHENTICATED = 4_000, 256
 LOGIN_TIMEOUT_S = 10.0
 DISCONNECT_GRACE_S = 1.0  # a statement may still end for this long after its client has gone
@@ -168,8 +169,11 @@ class PgwireServer:
             user, pid, channel, lambda: self._client(user.account.id), self._hub, self._databases, database
         )
         apply_defaults(session, database)
-        for name, value in options.items():
+        for name, value in (*user.account.settings, *options.items()):
             session.settings.set_initial(name, value)
+        if user.account.granted or not user.account.may_write or session.settings.context.role:
+            with suppress(Unavailable):  # each statement is checked anyway
+                await session.transactions.check_role(ROLE_CHECK_MS)
         channel.send(messages.framed(b"K", key))
         loop, abandon = asyncio.get_running_loop(), session.transactions.interrupts.abandon
         channel.on_closed = lambda: loop.call_later(DISCONNECT_GRACE_S, abandon)

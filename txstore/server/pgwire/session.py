@@ -77,7 +77,7 @@ class SqlSession:
 
     def mark_active(self, command: SqlCommand) -> None:
         self.is_active, self.changed_at = True, time.monotonic()
-        self.current_sql = command.sql[:SHOWN_CHARACTERS]
+        self.current_sql = command.tag if command.manages_roles else command.sql[:SHOWN_CHARACTERS]  # hides passwords
 
     def mark_idle(self) -> None:
         self.is_active, self.changed_at = False, time.monotonic()
@@ -330,6 +330,8 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
     match function, arguments:
         case "set_config", [str(name), value, is_local]:
             session.set(name.lower(), value, is_on("is_local", is_local or "off"))
+            if name.lower() == "role":
+                await session.transactions.check_role()
             return await session.show(name.lower())
         case "current_setting", [str(name), *missing_ok]:
             return await session.show(name.lower(), is_optional=missing_ok in (["true"], ["t"]))
@@ -344,7 +346,11 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
             await session.transactions.locks.release(is_xact=False)
             return ""
     name = session.user.account.name
-    server_values = {"current_user": name, "session_user": name, "current_database": session.settings.context.database}
+    server_values = {
+        "current_user": session.settings.current_user,
+        "session_user": name,
+        "current_database": session.settings.context.database,
+    }
     return str(session.pid) if function == "pg_backend_pid" else server_values.get(function)
 
 

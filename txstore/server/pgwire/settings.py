@@ -154,7 +154,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     "default_table_access_method": _fixed_value("heap", "heap"),
     "default_tablespace": _fixed_value("", "|pg_default"),
     "extra_float_digits": ("1", _float_digits),
-    "role": _fixed_value("none", "none"),
+    "role": ("none", str),
     "xmloption": _fixed_value("content", "content"),
     "application_name": ("", str),
     "bytea_output": _fixed_value("hex", "hex"),
@@ -205,13 +205,12 @@ class SessionSettings:
         styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
         self.context = StatementContext(
+            role="" if self["role"] == "none" else self["role"],
             thresholds=tuple([(name, self[name]) for name in TRIGRAM_THRESHOLDS if name in self._values]),
             checks_bodies=self["check_function_bodies"].lower() not in ("off", "false", "no", "0"),
             database=self._database.name,
             namespace=self._database.namespace,
-            search_path=temporary.on_path(
-                self._temp_schema, _schemas(self["search_path"], self["session_authorization"])
-            ),
+            search_path=temporary.on_path(self._temp_schema, _schemas(self["search_path"], self.current_user)),
             temp_schema=self._temp_schema,
         )
         if new := self._values.keys() - self._defaults.keys():
@@ -246,7 +245,7 @@ class SessionSettings:
         """Returns its part of `Statement.session`."""
         values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation}
         values["transaction_read_only"] = "on" if is_read_only else "off"
-        return {"user": self["session_authorization"], "pid": self._pid, "settings": values, "initial": self._initial}
+        return {"pid": self._pid, "settings": values, "initial": self._initial}
 
     def use_temp_schema(self, name: str) -> None:
         self._temp_schema = name
@@ -261,9 +260,7 @@ class SessionSettings:
 
     def set_initial(self, name: str, text: str) -> None:
         """Sets the value to which RESET returns."""
-        if name == ISOLATION:
-            raise NotSupported(f"{ISOLATION} outside a transaction: set {DEFAULT_ISOLATION}")
-        self._initial[name] = validate(name, text, self)
+        self._initial[name] = validate_initial(name, text, self)
         self._on_change()
 
     def set(self, name: str, text: str | None, is_local: bool = False) -> None:
@@ -275,6 +272,15 @@ class SessionSettings:
         if text is None:
             del changed[name]
         self.restore((self._changed, others | {name: value}) if is_local else (changed, others))
+
+    def reset_all(self) -> None:
+        """As in PostgreSQL, the role stays."""
+        changed, local = ({name: value for name, value in each.items() if name == "role"} for each in self.saved())
+        self.restore((changed, local))
+
+    @property
+    def current_user(self) -> str:
+        return self["session_authorization"] if self["role"] == "none" else self["role"]
 
     def saved(self) -> SavedSettings:
         return self._changed, self._local
@@ -304,6 +310,12 @@ class SessionSettings:
 def is_custom(name: str) -> bool:
     """Returns whether a setting is an application's own, such as app.tenant."""
     return _CUSTOM.fullmatch(name) is not None and name not in _DEFAULTS
+
+
+def validate_initial(name: str, text: str, settings: SessionSettings) -> str:
+    if name == ISOLATION:
+        raise NotSupported(f"{ISOLATION} outside a transaction: set {DEFAULT_ISOLATION}")
+    return validate(name, text, settings)
 
 
 def validate(name: str, text: str, settings: SessionSettings) -> str:

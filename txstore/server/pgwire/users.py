@@ -7,7 +7,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Generic, NamedTuple, Protocol, TypeVar
 from weakref import WeakValueDictionary, finalize
 
@@ -15,11 +15,13 @@ from django.contrib.auth.models import User as DjangoUser
 from django.db import Error, connection
 
 from nodes.fairness import TimeSlicer
-from txstore.errors import TooManyRequests, Unavailable
+from txstore.errors import StoreError, TooManyRequests, Unavailable
+from txstore.protocol.roles import FIRST_USER
 from txstore.server.accounts import scram
-from txstore.server.models import READ, WRITE
+from txstore.server.accounts.admission import PERMISSIONS, is_admitted
+from txstore.server.models import RoleOptions
 from txstore.server.pgwire.errors import FatalError
-from txstore.server.state import follower, replica
+from txstore.server.state import follower, remote, replica
 
 RECHECK_INTERVAL_S = 5.0
 MAX_CONNECTIONS = 1_000
@@ -32,6 +34,7 @@ T = TypeVar("T")
 
 # Unauthenticated clients can keep the first thread busy, so the checks of open sessions have their own.
 _LOGIN_THREAD, _RECHECK_THREAD = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
+_ROLE_THREAD = ThreadPoolExecutor(1, "changes roles")
 _CONVERSION_THREADS = ThreadPoolExecutor(8, "converts")
 _login_locks = WeakValueDictionary[str, asyncio.Lock]()  # by address
 
@@ -42,6 +45,8 @@ class Account(NamedTuple):
     may_read: bool
     may_write: bool
     verifier: scram.Verifier | None
+    settings: tuple[tuple[str, str], ...] = ()  # from ALTER ROLE … SET
+    granted: tuple[str, ...] = ()  # what only its privileges admit it to
 
 
 class CancellableSession(Protocol):
@@ -71,15 +76,25 @@ def _guarded(function: Callable[[], T]) -> T:
         raise Unavailable("the database of users is unavailable, so nothing was done") from error
 
 
-def look_up(**condition: object) -> Account | None:
-    """Returns the active user who meets the condition. Raises Unavailable."""
+def look_up(known: Account | None = None, **condition: object) -> Account | None:
+    """Returns the active user who meets the condition. Without the store, the `known` privileges stay.
+    Raises Unavailable."""
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
     replica.require_current_users()
     user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
     if user is None:
         return None
-    return Account(user.pk, user.username, user.has_perm(READ), user.has_perm(WRITE), scram.verifier_of(user))
+    granted = known.granted if known else ()
+    with suppress(StoreError):
+        if not remote.is_silent:
+            granted = tuple(
+                [it for it, held in PERMISSIONS.items() if not user.has_perm(held) and is_admitted(user, it)]
+            )
+    may_read, may_write = [action in granted or user.has_perm(held) for action, held in PERMISSIONS.items()]
+    options = RoleOptions.objects.filter(role=FIRST_USER + user.pk).first()
+    settings = tuple(options.settings.items()) if options else ()
+    return Account(user.pk, user.username, may_read, may_write, scram.verifier_of(user), settings, granted)
 
 
 class UserState:
@@ -105,10 +120,20 @@ class UserState:
         if time.monotonic() > self._checked_at + RECHECK_INTERVAL_S:
             async with self._check_lock:
                 if time.monotonic() > self._checked_at + RECHECK_INTERVAL_S:
-                    found = await _in_thread(_RECHECK_THREAD, lambda: look_up(pk=self.account.id))
+                    found = await _in_thread(_RECHECK_THREAD, lambda: look_up(self.account, pk=self.account.id))
                     self.update(found or self.account._replace(may_read=False, may_write=False))
         if not self.account.may_read:
             raise FatalError(f'the user "{self.account.name}" may not read the store any more', "28000")
+
+    async def check_now(self) -> None:
+        """Notices a privilege that was just granted."""
+        self._checked_at = -RECHECK_INTERVAL_S
+        await self.check()
+
+    async def edit_roles(self, function: Callable[[], T]) -> T:
+        """Hashing a password is slow, so the users take turns."""
+        async with self._offload_lock:
+            return await _in_thread(_ROLE_THREAD, function)
 
     async def offload(self, size: int, function: Callable[[], T]) -> T:
         """Runs a function that works on `size` bytes. Long work gets a thread, of which a user has one at a time."""

@@ -1,11 +1,12 @@
 """Extends Django's backend for SQLite, so that a transaction commits only if the store has taken its shared rows."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from django.db.backends.sqlite3 import base, operations
 
+from txstore.errors import StoreError
 from txstore.server.state import replica
 from txstore.server.state.tables import Rows, decrypted
 
@@ -54,7 +55,16 @@ class DatabaseWrapper(base.DatabaseWrapper):
             self.rollback()
             raise
         super().commit()
+        if any(name.startswith(replica.ROLE_TABLES) for name in before):
+            self.run_on_commit.append((set(), _publish_roles, True))  # `on_commit` works only within the block
 
     def rollback(self) -> None:
         self.rows_before = {}
         super().rollback()
+
+
+def _publish_roles() -> None:
+    from txstore.server.state import roles  # it needs the models, which need this backend
+
+    with suppress(StoreError):  # the follower tries again
+        roles.publish()

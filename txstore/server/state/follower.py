@@ -14,7 +14,7 @@ from django.db import DatabaseError, connection, transaction
 from django.dispatch import Signal
 
 from txstore.errors import Conflict, StoreError, Unavailable
-from txstore.server.state import remote, replica
+from txstore.server.state import remote, replica, roles
 from txstore.server.state.tables import shared_tables
 
 POLL_INTERVAL_S = 1.0
@@ -40,6 +40,7 @@ def _run() -> None:
     while True:
         try:
             _refresh(remote.TIMEOUT_S)
+            roles.publish()
         except StoreError as error:  # the health checks report that
             logger.info("the replica of users and rules is not updated: %s", error)
         except DatabaseError as error:

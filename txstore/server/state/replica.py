@@ -27,7 +27,8 @@ from txstore.server.state.remote import Head, Snapshot, Version
 from txstore.server.state.tables import Changes, Rows, decrypted, difference, execute, last_id, shared_tables, skip_ids
 
 ADMIN_TOKEN = "txstore_admintoken"
-ACCESS_TABLES = ("auth_", "knox_", "txstore_sqlpassword", ADMIN_TOKEN)  # the beginnings of names
+ROLE_TABLES = ("auth_", "txstore_roleoptions")  # the beginnings of names
+ACCESS_TABLES = (*ROLE_TABLES, "knox_", "txstore_sqlpassword", ADMIN_TOKEN)
 CONFLICT = "Another host has changed the same thing at the same time, so nothing was changed: try again."
 _MIGRATIONS = "(SELECT count(*) FROM django_migrations)"
 

@@ -28,6 +28,7 @@ SHARED_MODELS: dict[str, dict[str, Any]] = {
     "knox.AuthToken": {},
     "txstore.AdminToken": {"secret": "encrypted"},
     "txstore.SqlPassword": {"secret": "encrypted"},
+    "txstore.RoleOptions": {},
     "txstore.EndedSession": {},
     "txstore.ServiceInstance": {"local": ["passed_at", "failure"], "local_depends_on": ["address", "kind", "path"]},
     "databases.Database": {"secret": "password_encrypted"},

@@ -13,6 +13,7 @@ from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.rows import TableName
 from txstore.server.api.endpoints.transactions import PAST
 from txstore.server.api.fields import Input, Timestamp, doc, matching
+from txstore.server.api.permissions import TABLE_PERMISSIONS
 
 MAX_WAIT_MS = 20_000
 
@@ -44,6 +45,8 @@ class Changes(Struct):
 
 
 class ChangesView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("changes", "Read one page of a table's changes", errors=(409,))
     def get(self, request: Request, name: TableName, query: ChangesQuery) -> Changes:
         cluster = store.on_behalf_of(request.user)

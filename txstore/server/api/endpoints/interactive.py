@@ -18,7 +18,7 @@ from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.transactions import Reply, Result, Statements
 from txstore.server.api.endpoints.txn_status import read_id
 from txstore.server.api.fields import Input, TransactionId, matching
-from txstore.server.api.permissions import ABORT_PERMISSIONS, ends_as_operator
+from txstore.server.api.permissions import ABORT_PERMISSIONS, TABLE_PERMISSIONS, ends_as_operator
 from txstore.server.operations import audit
 
 NAME = matching("[A-Za-z_][A-Za-z0-9_]{0,62}", "1 to 63 letters, digits and underscores, and not start with a digit")
@@ -53,6 +53,8 @@ class RolledBack(Struct):
 
 
 class StatementsView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("run_statements", "Run statements in an open transaction", errors=(409,), examples=examples.STATEMENTS)
     def post(self, request: Request, id: TransactionId, body: Statements) -> StatementsReply:
         statements = body.checked()
@@ -63,6 +65,8 @@ class StatementsView(StoreView):
 
 
 class CommitView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("commit", "Commit an open transaction", errors=(409, 504))
     def post(self, request: Request, id: TransactionId, body: Commit) -> Reply:
         return Reply.of(store.on_behalf_of(request.user).attach(id, body.timeout_ms / 1000, body.fence).commit())
@@ -81,6 +85,8 @@ class RollbackView(StoreView):
 
 
 class SavepointsView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("savepoint", "Make a savepoint in an open transaction", errors=(409,), examples=examples.SAVEPOINTS)
     def post(self, request: Request, id: TransactionId, body: Savepoint) -> Open:
         store.on_behalf_of(request.user).attach(id).savepoint(body.name)
@@ -88,6 +94,8 @@ class SavepointsView(StoreView):
 
 
 class RollbackToView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("rollback_to_savepoint", "Undo everything after a savepoint", errors=(409,))
     def post(self, request: Request, id: TransactionId, name: SavepointName, body: fields.Nothing) -> Open:
         store.on_behalf_of(request.user).attach(id).rollback_to(name)

@@ -24,12 +24,13 @@ from txstore.errors import TooManyRequests
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json
 from txstore.server import store
+from txstore.server.accounts.admission import READ_SOME
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.transactions import AsOf, Params, Result, Sql, Statement
 from txstore.server.api.fields import Count, File, Input, Timestamp, doc, matching
+from txstore.server.api.permissions import TABLE_PERMISSIONS
 from txstore.server.api.validation import LARGE_BODY_BYTES
-from txstore.server.models import READ
 
 TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}
@@ -64,7 +65,7 @@ class ResultPage(Struct):
 
 
 class QueriesView(StoreView):
-    required_permissions = {"POST": READ}
+    required_permissions = {"POST": READ_SOME}
 
     @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
     def post(self, request: Request, body: Query) -> ResultPage:
@@ -103,6 +104,8 @@ class Loaded(Struct):
 
 
 class RowsView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
     def get(self, request: Request, name: TableName, query: UnloadQuery) -> Rows:
         cluster, seconds, file = store.on_behalf_of(request.user), query.timeout_ms / 1000, io.BytesIO()

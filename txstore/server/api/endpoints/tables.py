@@ -11,6 +11,7 @@ from txstore.server import store
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Page, PageQuery, doc
+from txstore.server.api.permissions import TABLE_PERMISSIONS
 
 
 class Column(Struct):
@@ -44,6 +45,8 @@ class Tables(Page[Table]):
 
 
 class TablesView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("tables", "List the tables in bytewise order of their names")
     def get(self, request: Request, query: PageQuery) -> Tables:
         found = store.on_behalf_of(request.user).tables(query.after, query.limit + 1)
@@ -51,6 +54,8 @@ class TablesView(StoreView):
 
 
 class TableView(StoreView):
+    required_permissions = TABLE_PERMISSIONS
+
     @endpoint("table", "Show a table's definition")
     def get(self, request: Request, name: Annotated[fields.Name, Meta(title="table")]) -> Table:
         return Table.of(store.on_behalf_of(request.user).table(name))

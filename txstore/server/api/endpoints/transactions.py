@@ -19,6 +19,7 @@ from txstore.protocol.json_values import result_to_json, time_to_json
 from txstore.protocol.requests import ACTIVE, COMMITTED
 from txstore.protocol.workload import TxnSearch
 from txstore.server import store
+from txstore.server.accounts.admission import READ_SOME, WRITE_SOME, is_admitted
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.traces import TransactionQuery, Transactions
@@ -182,7 +183,7 @@ class Begun(fields.Created):
 
 
 class TransactionsView(StoreView):
-    required_permissions = {"GET": READ, "POST": READ}
+    required_permissions = {"GET": READ, "POST": READ_SOME}
 
     @endpoint("transactions", "List the transactions that the nodes remember")
     def get(self, request: Request, query: TransactionQuery) -> Transactions:
@@ -203,6 +204,9 @@ class TransactionsView(StoreView):
 def _run(request: Request, body: OneShot, key: str) -> Reply:
     """Runs a one-shot transaction. It is read-only if the user may not write."""
     store_request, databases, may_write = body.request(key), body.databases(), request.user.has_perm(WRITE)
+    if any(databases) and not request.user.has_perm(READ):  # no privilege covers other databases
+        raise Forbidden(denial_message(request, READ))
+    may_write = may_write or (not any(databases) and is_admitted(request.user, WRITE_SOME, asks=False))
     if not may_write:
         store_request.read_only = True
     try:
@@ -215,6 +219,8 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":
             raise
+        if not any(databases) and is_admitted(request.user, WRITE_SOME):
+            return _run(request, body, key)
         raise Forbidden(denial_message(request, WRITE)) from error
 
 
@@ -232,7 +238,7 @@ def _read(cluster: Cluster, store_request: requests.Request) -> requests.Reply:
 def _begin(request: Request, body: Begin, key: str) -> Begun:
     if key:
         raise BadRequest("An interactive transaction takes no Idempotency-Key. Ask for its outcome by its id.")
-    if not request.user.has_perm(WRITE):
+    if not is_admitted(request.user, WRITE_SOME):
         raise PermissionDenied(denial_message(request, WRITE))
     info = store.on_behalf_of(request.user).transaction(body.timeout_ms / 1000, body.age).begin()
     expires_at = datetime.now(UTC) + timedelta(milliseconds=min(info.idle_ms, info.lifetime_ms))

@@ -10,10 +10,16 @@ from txstore.protocol import ids, requests
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
 from txstore.protocol.workload import is_transaction
 from txstore.server import store
+from txstore.server.accounts.admission import READ_SOME
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Timestamp, doc, matching, timestamp
-from txstore.server.api.permissions import ABORT_PERMISSIONS, denial_message, ends_as_operator
+from txstore.server.api.permissions import (
+    ABORT_PERMISSIONS,
+    denial_message,
+    ends_as_operator,
+    has_any,
+)
 from txstore.server.models import READ, WRITE
 from txstore.server.operations import audit
 
@@ -54,12 +60,12 @@ class TxnStatusReply(Struct):
 
 
 class TxnStatusView(StoreView):
-    required_permissions = {"GET": READ, "DELETE": (READ, *ABORT_PERMISSIONS)}
+    required_permissions = {"GET": READ_SOME, "DELETE": (READ, *ABORT_PERMISSIONS, READ_SOME)}
 
     @endpoint("end", "End a transaction or a read in progress", errors=(504,))
     def delete(self, request: Request, id: RunningId) -> Ended:
         # A transaction's fence writes to a replicated log.
-        if is_transaction(id) and not any(map(request.user.has_perm, ABORT_PERMISSIONS)):
+        if is_transaction(id) and not has_any(request.user, ABORT_PERMISSIONS):
             raise Forbidden(denial_message(request, WRITE))
         if ends_as_operator(request.user, id):
             return Ended(id, audit.cancel(id, request.user.get_username(), "REST"))

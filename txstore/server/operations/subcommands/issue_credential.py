@@ -12,17 +12,30 @@ from django.contrib.auth.models import User
 from django.core.management.base import CommandError
 from rich.console import Console
 
-from txstore.protocol.applications import ATOMIC, DEFAULT_RIGHTS, LOCKS, MONITOR, READ, RIGHTS, sql_user_right, user_of
+from txstore.protocol.applications import (
+    ATOMIC,
+    DEFAULT_RIGHTS,
+    LOCKS,
+    MAPREDUCE,
+    MONITOR,
+    READ,
+    RIGHTS,
+    role_right,
+    sql_user_right,
+    user_of,
+)
 from txstore.protocol.credentials import APPLICATION
 from txstore.server import store
 from txstore.server.config.authority import AUTHORITY_LIFETIME, LIFETIME, Authority, Subject
 from txstore.server.config.data_dir import write_atomically
 from txstore.server.operations import credentials
+from txstore.server.state import follower, roles
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("name", help="the application's name")
     parser.add_argument("--rights", default=",".join(DEFAULT_RIGHTS), help=f"of {', '.join(RIGHTS)} (%(default)s)")
+    parser.add_argument("--role", help="a user or a group whose privileges it gets, instead of those for all tables")
     parser.add_argument("--sql-user", help="the user of its database of txstore.backend, for distributed_atomic")
     parser.add_argument("--days", type=float, default=LIFETIME.days, help="how long it is valid (%(default)s)")
     parser.add_argument("--output", type=Path, help="the file to create (NAME.pem)")
@@ -37,7 +50,8 @@ def run(console: Console, name: str, days: float, output: Path | None, **options
     file = (output or Path(f"{name}.pem")).absolute()
     if file.exists():
         raise CommandError(f"{file} exists, so nothing was issued: name another file with --output.")
-    subject = Subject(APPLICATION, name, rights=_rights(options["rights"], options["sql_user"]))
+    rights = _rights(options["rights"], options["sql_user"])
+    subject = Subject(APPLICATION, name, rights=_with_role(rights, options["role"]) if options["role"] else rights)
     bundle = _authority(options["authority"]).issue(subject, timedelta(days=days))
     record = credentials.Record.of(bundle)
     _save(record, file, bundle)
@@ -71,6 +85,16 @@ def _rights(text: str, sql_user: str | None) -> list[str]:
     if (user := User.objects.filter(username=sql_user).first()) is None:
         raise CommandError(f"There is no user {sql_user}.")
     return [*rights, sql_user_right(user.pk)]
+
+
+def _with_role(rights: list[str], name: str) -> list[str]:
+    if MAPREDUCE in rights or MONITOR in rights:
+        raise CommandError(f"The rights {MAPREDUCE} and {MONITOR} reach the data of others, so they exclude --role.")
+    follower.catch_up()
+    for each in roles.current().values():
+        if each.name == name:
+            return [*rights, role_right(each.id)]
+    raise CommandError(f"There is no user or group {name}.")
 
 
 def _authority(file: Path | None) -> Authority:

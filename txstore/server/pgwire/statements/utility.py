@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol import temporary
 from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY, WRITE
-from txstore.protocol.database_commands import setting_text
 from txstore.protocol.requests import Column
 from txstore.server.pgwire import commands
 from txstore.server.pgwire import settings as guc
@@ -15,16 +14,14 @@ from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.notifications import NAME_BYTES, NOTIFY, UNLISTEN
 from txstore.server.pgwire.portals import Portal, PreparedStatement
 from txstore.server.pgwire.session import SqlSession
-from txstore.server.pgwire.statements import copy, cursors
+from txstore.server.pgwire.statements import copy, cursors, roles
 from txstore.server.pgwire.store.result_sets import ResultSet
 from txstore.server.pgwire.wire import types
 
-(_FIND_TABLES,) = commands.split("SELECT count(pg_catalog.regclass(t)) FROM json_array_elements_text($1::text::json) t")
-_SETTING_ALIASES = {
-    "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
-    "session authorization": "session_authorization", "authorization": "session_authorization",
-    "schema": "search_path", "xml option": "xmloption",
-}  # fmt: skip
+(_FIND_DENIED,) = commands.split(
+    "SELECT t FROM json_array_elements_text($1::text::json) t"
+    " WHERE NOT has_table_privilege(pg_catalog.regclass(t), 'SELECT, INSERT, UPDATE, DELETE, TRUNCATE, MAINTAIN')"
+)
 
 
 async def execute(session: SqlSession, portal: Portal) -> ResultSet:
@@ -53,7 +50,7 @@ async def _describe_utility(
     """Returns the command's columns, and the types of its parameters."""
     match tokens.next():
         case "show":
-            return [Column(_title(_setting_name(tokens)), "TEXT")], []
+            return [Column(_title(tokens.setting_name()), "TEXT")], []
         case "fetch":
             return cursors.parse_fetch(session, tokens)[0].rows.columns, []
         case "execute":
@@ -130,7 +127,9 @@ async def _lock(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
     if not block.is_explicit:
         raise sql_error("25P01", "LOCK TABLE can only be used in transaction blocks")
     await session.transactions.snapshot()
-    await session.transactions.run(_FIND_TABLES, [json.dumps(tables)], is_autocommit=False)
+    rows = await session.transactions.run(_FIND_DENIED, [json.dumps(tables)], is_autocommit=False)
+    if denied := [name async for batch in rows.batches() for (name,) in batch]:
+        raise sql_error("42501", f"permission denied for table {denied[0]}")
     return ResultSet("LOCK TABLE")
 
 
@@ -149,26 +148,25 @@ async def _set(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         for name, value in _modes(tokens).items():
             session.set(name, value, is_local=False)
         return ResultSet("SET")
-    name, values = _setting_name(tokens), list[str]()
-    tokens.take("to", "=")
-    if not (tokens.take("default") or (name == "timezone" and tokens.take("local"))):
-        while not values or tokens.take(","):
-            values.append(tokens.value() or "")
+    name = tokens.setting_name()
+    value = tokens.setting_value(name)
     tokens.end()
     if name not in session.settings and name != "transaction_read_only" and not guc.is_custom(name):
         if "." not in name or name.startswith("txstore."):
             await session.show(name)  # raises an error if PostgreSQL does not know it either
         raise NotSupported(f'changing the setting "{name}": docs/how-to/connecting.md lists those that a session has')
-    session.set(name, setting_text(name, values) if values else None, is_local)
+    session.set(name, value, is_local)
+    if name == "role" and value is not None:  # an error undoes the setting
+        await session.transactions.check_role()
     return ResultSet("SET")
 
 
 async def _reset(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
-    name = _setting_name(tokens)
+    name = tokens.setting_name()
     tokens.end()
     session.transactions.current_block()
     if name == "all":
-        session.settings.restore(({}, {}))
+        session.settings.reset_all()
     elif name in session.settings or name == "transaction_read_only" or guc.is_custom(name):
         session.set(name, None, is_local=False)
     else:
@@ -177,7 +175,7 @@ async def _reset(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultS
 
 
 async def _show(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
-    name = _setting_name(tokens)
+    name = tokens.setting_name()
     tokens.end()
     return ResultSet.of_texts("SHOW", [_title(name)], [await session.show(name)])
 
@@ -303,6 +301,7 @@ _COMMANDS: dict[str, Callable[[SqlSession, TokenStream, Portal], Awaitable[Resul
     **dict.fromkeys(("fetch", "move"), cursors.fetch),
     **dict.fromkeys(("analyze", "vacuum"), _vacuum),
     **dict.fromkeys(("listen", "unlisten", "notify"), _notification),
+    **dict.fromkeys(("create", "alter", "drop", "grant", "revoke"), roles.manage),
     "savepoint": _savepoint, "release": _release, "lock": _lock, "set": _set,
     "reset": _reset, "show": _show, "discard": _discard, "prepare": _prepare,
     "execute": _execute, "deallocate": _deallocate, "declare": cursors.declare,
@@ -316,15 +315,6 @@ def _tables(tokens: TokenStream) -> list[str]:
     while not tables or tokens.take(","):
         tables.append(tokens.table())
     return tables
-
-
-def _setting_name(tokens: TokenStream) -> str:
-    if phrase := tokens.take(*_SETTING_ALIASES):
-        return _SETTING_ALIASES[phrase]
-    name = tokens.name()
-    while tokens.take("."):
-        name += f".{tokens.name()}"
-    return name.lower()
 
 
 def _title(name: str) -> str:

@@ -150,6 +150,11 @@ class TransactionManager:
             del result.description.parameters[command.count :]
         return result
 
+    async def check_role(self, timeout_ms: int = 0) -> None:
+        """Raises the nodes' error unless the user may connect, and have the session's role."""
+        statement = Statement("SELECT", is_described=True, context=self._settings.context)
+        await self._submit(Request([statement], timeout_ms or self._settings.timeout_ms, read_only=True), [_ANY_READ])
+
     async def evaluate(self, command: SqlCommand, params: Params) -> str | None:
         """Returns the only value of a SELECT, which takes no locks unless the block has changed the schema."""
         value: str | None = (await self._look_up(command, self._statement(command, params))).rows[0][0]
@@ -166,6 +171,8 @@ class TransactionManager:
         """`is_autocommit` is as in `Portal`."""
         self._user.check_memory_limit()
         if command.kind != READ:
+            if not self._user.account.may_write:
+                await self._user.check_now()
             self.check_writable(command)
         block = None if is_autocommit and not self.has_begun else self.current_block()
         if block is not None:
@@ -329,7 +336,7 @@ class TransactionManager:
         if not (block := self.current_block()).is_read_only:
             raise sql_error("25000", "only a read-only transaction has a snapshot", "Use BEGIN READ ONLY.")
         if not block.snapshot:
-            await self._run_one_shot(block, _ANY_READ, Statement(_ANY_READ.sql))
+            await self._run_one_shot(block, _ANY_READ, Statement(_ANY_READ.sql, is_internal=True))
         return block.snapshot
 
     async def run_batch(self, commands: Sequence[SqlCommand], params: Params = ()) -> list[ResultSet]:
@@ -360,7 +367,6 @@ class TransactionManager:
         """Returns `Statement.session`."""
         is_read_only = self.block.is_read_only if self.block and self.has_begun else self._is_read_only()
         facts = self._settings.facts(is_read_only, self.isolation) | self.locks.facts()
-        facts["role"] = "writer" if self._user.account.may_write else "reader"
         facts["sequences"] = self.sequences
         facts["temp"] = self._settings.context.temp_schema or None
         return msgspec.json.encode(facts).decode()

@@ -1,0 +1,57 @@
+"""Has PostgreSQL check a role's privileges when a statement is planned, because most plans never reach it again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.sql import tree
+from nodes.sql.plan import Plan
+from nodes.sql.privileges import ROLES_ENTRY
+from nodes.sql.schema import VIEW, TableDef
+from nodes.sql.tree import Node
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.roles import ADMIN
+
+_SEQUENCE_PRIVILEGES = {"nextval": "USAGE, UPDATE", "setval": "UPDATE"}
+# The role pg_read_all_data may read these tables, which describe the embedded server.
+_HIDDEN_TABLES = {"1260": "pg_authid", "2619": "pg_statistic", "3429": "pg_statistic_ext_data"}
+
+
+def check(
+    database: EmbeddedDatabase, plan: Plan, query: Node, loaded: list[TableDef], explain: Callable[[], Node]
+) -> None:
+    """Sets `plan.grants`, and `plan.denial` if a privilege is missing. `explain` starts PostgreSQL's executor."""
+    _refuse_hidden_tables(query)
+    role = database.context.role_id
+    if role != ADMIN or any(each.kind == VIEW for each in loaded):  # a view has the privileges of its owner
+        plan.grants = [(ROLES_ENTRY, database.roles.version)]
+    if database.is_admin and all(each.privileges.acl is None for each in loaded):
+        return
+    plan.grants += [(each.name, each.version) for each in (*loaded, database.public_schema, database.entries.database)]
+    try:
+        _check_sequences(database, explain())
+    except BadRequest as error:
+        if error.info.sqlstate != "42501":
+            raise
+        plan.denial, plan.is_reusable = error.info, False
+
+
+def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:
+    """PostgreSQL checks only when it calls the function, but the gateway draws the values before that."""
+    calls = [node for node in tree.walk(statement) if node[""] == "FUNCEXPR" and "datum" in (node["args"] or [{}])[0]]
+    for function, datum in {(database.function(each["funcid"]), each["args"][0]["datum"][:4]) for each in calls}:
+        id, needed = int.from_bytes(datum, "little"), _SEQUENCE_PRIVILEGES.get(function)
+        held = f"has_sequence_privilege({database.context.role_id}, oid, '{needed}')"
+        query = f"SELECT relname, {held} FROM pg_class WHERE oid = {id}"
+        for name, is_held in database.connection.rows(query) if needed else ():
+            if is_held != "t":
+                raise BadRequest(f"permission denied for sequence {name}", sqlstate="42501")
+
+
+def _refuse_hidden_tables(query: Node) -> None:
+    for node in tree.walk(query):
+        if node[""] == "RTEPERMISSIONINFO" and node["checkAsUser"] != "10" and node["relid"] in _HIDDEN_TABLES:
+            if (name := _HIDDEN_TABLES[node["relid"]]) == "pg_authid":
+                raise BadRequest("permission denied for table pg_authid", sqlstate="42501")
+            raise NotSupported(f"this use of the system's table {name}: the catalog has no statistics")

@@ -1,0 +1,43 @@
+"""Plans the statements with which the cluster's own programs replace the roles, and restore owners and privileges."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.sql.catalog import Catalog
+from nodes.sql.ddl import introspection
+from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
+from nodes.sql.privileges import ROLES_ENTRY
+from nodes.sql.schema import ROLE, RolesDef, TableDef
+from txstore.errors import BadRequest
+from txstore.protocol.roles import SET_PRIVILEGES, SET_ROLES, Privileges, Role
+
+
+def is_system_change(request: DdlRequest) -> bool:
+    return len(request.statements) == 1 and request.statements[0].startswith((SET_ROLES, SET_PRIVILEGES))
+
+
+def plan_system_change(request: DdlRequest, entries: Catalog) -> DdlPlan:
+    """The plan names a system entry as changed, so the gateway refuses it to every user."""
+    command, _, argument = request.statements[0][:-1].partition(" '")
+    try:
+        put = _roles(argument, entries) if command == SET_ROLES else _privileges(argument, entries)
+    except (msgspec.DecodeError, KeyError) as error:
+        raise BadRequest(f"the statement has an invalid argument ({error}); nothing happened") from None
+    if put and put[0].detail == RolesDef(()):  # the cluster has no users any more
+        return DdlPlan(commit_of(request, entries, [], put if put[0].id else []), [ROLES_ENTRY])
+    return DdlPlan(commit_of(request, entries, put, []), [ROLES_ENTRY])
+
+
+def _roles(argument: str, entries: Catalog) -> list[TableDef]:
+    """Changes nothing unless the entry has the expected version."""
+    version, roles = msgspec.json.decode(argument, type=tuple[int, tuple[Role, ...]])
+    blank = introspection.entry(introspection.PgObject(ROLE, ROLES_ENTRY, ROLES_ENTRY, ROLES_ENTRY))
+    old = entries.table(ROLES_ENTRY) or blank
+    return [replace(old, detail=RolesDef(roles))] if old.version == version else []
+
+
+def _privileges(argument: str, entries: Catalog) -> list[TableDef]:
+    by_name = msgspec.json.decode(argument, type=dict[str, Privileges])
+    return [replace(entries.by_name[name], privileges=privileges) for name, privileges in by_name.items()]

@@ -1,0 +1,147 @@
+"""Looks up roles, and says which privileges hold for an entry (decision 020).
+
+One entry of the catalog has all roles. A cluster without servers lacks it, and there every user is ADMIN.
+
+*Invariant*: an entry may name a role that was deleted. Such a grant counts for nobody, and ORPHAN is such an owner.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from nodes.sql.schema import BIGINT, SCHEMA, TABLE, ColumnDef, RolesDef, TableDef
+from txstore.errors import BadRequest
+from txstore.protocol.requests import StatementContext
+from txstore.protocol.roles import (
+    ADMIN,
+    BUILT_IN,
+    DATABASE_OWNER,
+    NO_GRANTS,
+    ORPHAN,
+    PUBLIC,
+    READ_ALL,
+    Acl,
+    Grant,
+    Privileges,
+    memberships,
+)
+
+ROLES_ENTRY = "txstore_system_roles"
+FIRST_UNPINNED_ID = 12_000  # PUBLIC and PostgreSQL's predefined roles have lower ids
+PUBLIC_SCHEMA = "public."
+
+_PUBLIC_ACL = (Grant(DATABASE_OWNER, DATABASE_OWNER, "USAGE,CREATE"), Grant(PUBLIC, DATABASE_OWNER, "USAGE"))
+_PUBLIC = TableDef(
+    0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=SCHEMA, short_name="public", sql_name="public",
+    script="CREATE SCHEMA IF NOT EXISTS public", privileges=Privileges(DATABASE_OWNER, _PUBLIC_ACL),
+)  # fmt: skip
+
+
+class Roles:
+    """Holds the roles of one `version` of their entry, which is 0 without one."""
+
+    def __init__(self, entry: TableDef | None) -> None:
+        self.version = 0 if entry is None else entry.version
+        self.all = entry.detail.roles if entry is not None and isinstance(entry.detail, RolesDef) else BUILT_IN
+        self.by_id = {each.id: each for each in self.all}
+        self.by_name = {each.name: each for each in self.all}
+        self._memberships: dict[int, frozenset[int]] = {}
+
+    def following(self, entry: TableDef | None) -> Roles:
+        return self if self.version == (0 if entry is None else entry.version) else Roles(entry)
+
+    def of(self, role: int) -> frozenset[int]:
+        """Returns the roles whose privileges it has. ADMIN stands for all."""
+        if role not in self._memberships:
+            self._memberships[role] = memberships(self.by_id, role)
+        return self._memberships[role]
+
+    def is_member(self, role: int, other: int) -> bool:
+        return other in self.of(role) or ADMIN in self.of(role)
+
+    def named(self, name: str, context: StatementContext) -> int:
+        """Raises BadRequest."""
+        if name in ("current_user", "current_role", "session_user"):
+            return context.session_role_id if name == "session_user" else context.role_id
+        if name not in self.by_name:
+            raise BadRequest(f'role "{name[:80]}" does not exist', sqlstate="42704")
+        return self.by_name[name].id
+
+    def exists(self, role: int) -> bool:
+        return role < FIRST_UNPINNED_ID or role in self.by_id
+
+    def effective(self, stored: Privileges) -> Privileges:
+        """Returns the privileges without the roles that do not exist."""
+        if stored == NO_GRANTS:
+            return stored
+        owner = stored.owner if self.exists(stored.owner) else ORPHAN
+        heirs = {stored.owner: owner}
+        columns = [(name, self._living(acl, heirs)) for name, acl in stored.columns]
+        defaults = [(role, kind, self._living(acl, {})) for role, kind, acl in stored.defaults if self.exists(role)]
+        acl = None if stored.acl is None else self._living(stored.acl, heirs)
+        return Privileges(owner, acl, tuple([each for each in columns if each[1]]), tuple(defaults))
+
+    def _living(self, acl: Acl, heirs: dict[int, int]) -> Acl:
+        """What a deleted role has passed on goes with it, as after REVOKE … CASCADE."""
+        grants = [_passed(each, heirs) for each in acl]
+        return tuple([each for each in grants if self.exists(each.grantee) and self.exists(each.grantor)])
+
+    def holds(self, role: int, privilege: str, entry: TableDef, database: TableDef) -> bool:
+        """Serves what is no statement, such as a feed."""
+        found, own = self.effective(entry.privileges), self.of(role)
+        if database.privileges.owner in own:
+            own |= {DATABASE_OWNER}
+        if ADMIN in own or (READ_ALL in own and privilege in ("SELECT", "USAGE")):
+            return True
+        if found.acl is None:
+            return privilege in ("CONNECT", "TEMPORARY") or found.owner in own
+        return any((it.grantee == PUBLIC or it.grantee in own) and privilege in it.privileges for it in found.acl)
+
+
+def public_schema(lookup: Callable[[str], TableDef | None], namespace: str) -> TableDef:
+    """It has the id 0 until its owner or its privileges change."""
+    return lookup(namespace + PUBLIC_SCHEMA) or replace(_PUBLIC, name=namespace + PUBLIC_SCHEMA)
+
+
+def with_owner(old: Privileges, owner: int) -> Privileges:
+    """Does for a database what OWNER TO does."""
+    kept = [each for each in old.acl or () if each.grantee != owner or owner == old.owner]
+    return replace(old, owner=owner, acl=old.acl and tuple([_passed(each, {old.owner: owner}) for each in kept]))
+
+
+def _passed(grant: Grant, heirs: dict[int, int]) -> Grant:
+    return replace(
+        grant, grantee=heirs.get(grant.grantee, grant.grantee), grantor=heirs.get(grant.grantor, grant.grantor)
+    )
+
+
+def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool) -> list[TableDef]:
+    """Returns the past entries with today's roles, owners and privileges. A dump shows the privileges of its snapshot
+    instead, because the database for tools has no rows to protect."""
+    found, current = {each.name: each for each in past}, {each.first_id or each.id: each for each in today}
+    for old in [] if is_for_tools else past:
+        if (privileges := _carried_back(old, current.get(old.first_id or old.id))) != old.privileges:
+            found[old.name] = replace(old, privileges=privileges)
+    for each in today:
+        if each.name == ROLES_ENTRY or (each.kind == SCHEMA and each.local_name == PUBLIC_SCHEMA and not is_for_tools):
+            found[each.name] = each
+    return list(found.values())
+
+
+def _carried_back(old: TableDef, new: TableDef | None) -> Privileges:
+    """Nobody can revoke anything on a dropped object, so only its owner keeps it. A view or a function may have shown
+    more with its old definition, and a column's name may have meant another column."""
+    then = old.privileges
+    if new is None:
+        return Privileges(then.owner, then.acl and tuple([it for it in then.acl if it.grantee == then.owner]))
+    now = new.privileges
+    if old.version == new.version:
+        return now
+    if old.kind == TABLE:
+        same = {old.columns[at].name for at in old.visible if old.id == new.id and old.columns[at] == new.columns[at]}
+        return replace(now, columns=tuple([each for each in now.columns if each[0] in same]))
+    if old.script == new.script or then == now:
+        return now
+    return Privileges(then.owner, tuple([each for each in now.acl or () if each in (then.acl or ())]))

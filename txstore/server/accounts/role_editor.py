@@ -1,0 +1,145 @@
+"""Carries out CREATE, ALTER and DROP ROLE, and changes of memberships, on Django's users and groups.
+
+A role with LOGIN is a user, and any other one is a group. Superusers manage them. Everybody else may only change their
+own password and settings.
+"""
+
+from dataclasses import dataclass, field
+
+from django.contrib.auth.models import Group, Permission, User
+from django.core.exceptions import ValidationError
+
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.roles import FIRST_GROUP, FIRST_USER, memberships
+from txstore.server import store
+from txstore.server.accounts import scram
+from txstore.server.models import CONNECT, CREATE_DATABASE, RoleOptions
+from txstore.server.state import remote, roles
+
+
+@dataclass
+class RoleChange:
+    """`flags` may have "login", "superuser" and "createdb". `password` comes from `scram.hash_password`."""
+
+    flags: dict[str, bool] = field(default_factory=dict)
+    password: tuple[str, scram.Verifier | None] | None = None
+    member_of: list[str] = field(default_factory=list)
+    members: list[str] = field(default_factory=list)
+
+
+class RoleEditor:
+    """Acts for the user with this id, within one transaction. After SET ROLE to `role`, it has only the rights that
+    both have. The methods raise StoreError."""
+
+    def __init__(self, user: int, role: str) -> None:
+        self._ids = {each.name: each.id for each in roles.current().values()}
+        self._own = FIRST_USER + user
+        self._acting = {self._own, self._id(role) if role else self._own}
+        self.notices: list[str] = []
+
+    def create(self, name: str, change: RoleChange) -> None:
+        self._require_superuser("create role")
+        account = User(password=scram.hash_password(None)[0]) if change.flags.get("login") else Group()
+        self._save_as(account, name)
+        self._ids[name] = (FIRST_USER if isinstance(account, User) else FIRST_GROUP) + account.pk
+        self.alter(name, change)
+        self.set_membership(change.member_of, [name], True)
+        self.set_membership([name], change.members, True)
+
+    def alter(self, name: str, change: RoleChange) -> None:
+        account, flags = self._account(name), change.flags
+        if flags or self._acting != {self._id(name)}:
+            self._require_superuser("alter role")
+        if isinstance(account, User):
+            account.is_active = flags.get("login", account.is_active)
+            account.is_superuser = flags.get("superuser", account.is_superuser)
+            account.save()
+            if change.password is not None:
+                scram.set_password(account, *change.password)
+        elif flags.get("login") or flags.get("superuser") or change.password is not None:
+            raise NotSupported(f'LOGIN, SUPERUSER or PASSWORD for the group "{name}": create the role with LOGIN')
+        held = account.user_permissions if isinstance(account, User) else account.permissions
+        for flag, permission in (("login", CONNECT), ("createdb", CREATE_DATABASE)):
+            if flag in flags:
+                app_label, codename = permission.split(".")
+                row = Permission.objects.get(content_type__app_label=app_label, codename=codename)
+                (held.add if flags[flag] else held.remove)(row)
+
+    def rename(self, name: str, new_name: str) -> None:
+        account = self._account(name)
+        if self._id(name) in self._acting:
+            raise NotSupported("session user cannot be renamed")
+        self._require_superuser("rename role")
+        self._save_as(account, new_name)
+
+    def set_default(self, name: str, setting: str, value: str | None) -> None:
+        """None resets the setting, which may then be "all"."""
+        self.alter(name, RoleChange())
+        options, _ = RoleOptions.objects.get_or_create(role=self._id(name))
+        options.settings = {key: old for key, old in options.settings.items() if setting not in (key, "all")}
+        options.settings |= {} if value is None else {setting: value}
+        options.save()
+
+    def drop(self, names: list[str], if_exists: bool) -> None:
+        self._require_superuser("drop role")
+        for name in names:
+            if if_exists and name not in self._ids:
+                self.notices.append(f'role "{name}" does not exist, skipping')
+                continue
+            account, id = self._account(name), self._ids.pop(name)
+            if id in self._acting:
+                raise BadRequest("current user cannot be dropped", sqlstate="55006")
+            if used := store.cluster().access_summary([id], remote.TIMEOUT_S).object:
+                message = f'role "{name}" cannot be dropped because some objects depend on it'
+                detail = {
+                    "more": f"ownership of or privileges for {used}",
+                    "hint": "Use REASSIGN OWNED and DROP OWNED.",
+                }
+                raise BadRequest(message, sqlstate="2BP01", detail=detail)
+            account.delete()
+            RoleOptions.objects.filter(role=id).delete()
+
+    def set_membership(self, granted: list[str], members: list[str], is_member: bool) -> None:
+        for name, member in [(name, member) for name in granted for member in members]:
+            id, account = self._id(name), self._account(member)
+            self._require_superuser(f'{"grant" if is_member else "revoke"} role "{name}"')
+            if is_member and self._id(member) in memberships(roles.current(), id):
+                raise BadRequest(f'role "{name}" is a member of role "{member}"', sqlstate="0LP01")
+            if isinstance(account, User) and id >= FIRST_GROUP:
+                (account.groups.add if is_member else account.groups.remove)(id - FIRST_GROUP)
+                continue
+            options, _ = RoleOptions.objects.get_or_create(role=self._id(member))
+            options.member_of = sorted({*options.member_of, id} if is_member else {*options.member_of} - {id})
+            options.save()
+            if not is_member and id in roles.current()[options.role].member_of:
+                raise NotSupported(f'revoking "{name}" where it follows from a permission: remove that in the admin')
+
+    def _require_superuser(self, action: str) -> None:
+        pks = [id - FIRST_USER for id in self._acting]
+        if User.objects.filter(pk__in=pks, is_superuser=True, is_active=True).count() < len(pks):
+            detail = {"more": "Only superusers manage roles."}
+            raise BadRequest(f"permission denied to {action}", sqlstate="42501", detail=detail)
+
+    def _id(self, name: str) -> int:
+        if name in self._ids:
+            return self._ids[name]
+        if name.startswith("pg_"):
+            raise NotSupported(f"the predefined role {name}: there are pg_read_all_data and pg_write_all_data")
+        raise BadRequest(f'role "{name}" does not exist', sqlstate="42704")
+
+    def _account(self, name: str) -> User | Group:
+        if (id := self._id(name)) < FIRST_USER:
+            raise NotSupported(f'changing the built-in role "{name}": create a role of your own')
+        return Group.objects.get(pk=id - FIRST_GROUP) if id >= FIRST_GROUP else User.objects.get(pk=id - FIRST_USER)
+
+    def _save_as(self, account: User | Group, name: str) -> None:
+        if roles.is_reserved(name):
+            raise BadRequest(f'role name "{name}" is reserved', sqlstate="42939")
+        if name in self._ids:
+            raise BadRequest(f'role "{name}" already exists', sqlstate="42710")
+        setattr(account, "username" if isinstance(account, User) else "name", name)
+        try:
+            account.clean_fields()
+        except ValidationError:
+            raise NotSupported(f'the user name "{name}": use only letters, digits and @.+-_') from None
+        account.save()
