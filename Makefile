@@ -70,7 +70,7 @@ help:
 	@echo "make sql-suites     compare with PostgreSQL on its own regression and isolation suites (FILES=\"join nowait\")"
 	@echo "make sql-logic      run SQLite's SQL logic tests on the store and on PostgreSQL (FILES=folder)"
 	@echo "make sql-django     replay recorded statements of Django's tests on both (FILE=recorded.jsonl.xz)"
-	@echo "make django-suite   run Django's own test suite on txstore.backend, or some of it (MODULES=\"basic lookup\")"
+	@echo "make django-suite   run Django's own test suite here and on PostgreSQL, or some of it (MODULES=\"basic lookup\")"
 	@echo "make django-tests   run Django's own transaction tests with distributed_atomic in place of atomic"
 	@echo "make psycopg-suite  run psycopg's own test suite against the SQL server (SOURCE=its checkout)"
 
@@ -147,7 +147,7 @@ apps: compiled
 	$(PYTHON) -m tests.apps $(APPS) $(ARGS)
 
 django-suite: compiled
-	$(PYTHON) -m tests.pgwire.django_suite $(MODULES)
+	$(PYTHON) -m tests.pgwire.django_suite $(MODULES) $(ARGS)
 
 psycopg-suite: venv
 	$(PYTHON) -m tests.pgwire.psycopg_suite $(SOURCE)

@@ -15,14 +15,15 @@ from django.conf import settings
 from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 
-ENGINES = {"default": "txstore.backend", "postgres": "django.db.backends.postgresql"}
+ENGINE = "django.db.backends.postgresql"
+SIDES = ("default", "postgres")
 REPORTS = 15
 
 
 def configure(dsns: list[str]) -> None:
     databases = {
-        db: {"ENGINE": engine} | {key.upper().removeprefix("DB"): value for key, value in conninfo_to_dict(dsn).items()}
-        for (db, engine), dsn in zip(ENGINES.items(), dsns, strict=True)
+        db: {"ENGINE": ENGINE} | {key.upper().removeprefix("DB"): value for key, value in conninfo_to_dict(dsn).items()}
+        for db, dsn in zip(SIDES, dsns, strict=True)
     }
     auto_field = "django.db.models.BigAutoField"
     settings.configure(
@@ -34,7 +35,7 @@ def configure(dsns: list[str]) -> None:
 def on_both(operation: Callable[..., Any], *arguments: Any) -> list[float]:
     """Returns the seconds of each side. Raises RuntimeError if their results differ."""
     seconds, results = [], []
-    for db in ENGINES:
+    for db in SIDES:
         started = time.monotonic()
         results.append(operation(db, *arguments))
         seconds.append(round(time.monotonic() - started, 4))
@@ -55,7 +56,7 @@ def main() -> None:
         on_both(operations.raise_a_price)
         reports.append(on_both(operations.report))
     seconds["report"] = [statistics.median(side) for side in zip(*reports, strict=True)]
-    visitors, windows, window_s = [operations.Visitor(db) for db in ENGINES], int(sys.argv[4]), float(sys.argv[5])
+    visitors, windows, window_s = [operations.Visitor(db) for db in SIDES], int(sys.argv[4]), float(sys.argv[5])
     share_s = window_s / len(operations.MIX)
     latency_ms = {each.__name__: clients.median_ms(each, visitors, windows, share_s) for each in operations.MIX}
     rates, failed = clients.run_mix(visitors, windows, window_s)

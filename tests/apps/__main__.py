@@ -6,8 +6,6 @@ Exits with 1 if an outcome differs. A run of one side is compared with the last 
 from __future__ import annotations
 
 import argparse
-import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -24,13 +22,11 @@ def log_of(app: Application, step: str, side: str) -> Path:
 
 
 def run_steps(app: Application, steps: list[str], side: str, nodes: int) -> None:
-    with server(side, nodes) as connection:
-        variables = app.variables() | connection
-        subprocess.run(["psql", "-qXc", f'CREATE DATABASE "{app.name}"'], env=os.environ | variables, check=True)
+    with server(side, app.name, nodes=nodes) as connection:
         for step in steps:
             log = log_of(app, step, side)
             print(f"{log.relative_to(ROOT)}: ", end="", flush=True)
-            print(summary(run(app.steps[step], variables | {"PGDATABASE": app.name}, log)), flush=True)
+            print(summary(run(app.steps[step], app.variables() | connection, log)), flush=True)
 
 
 def summary(result: Result | None) -> str:

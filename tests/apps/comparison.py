@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 from psycopg.conninfo import conninfo_to_dict
 
+from nodes.postgres.server import installation
 from tests.support.cluster import HOST, free_ports
 from tests.support.processes import die_with_parent
 from tests.support.reference import reference
@@ -33,9 +34,17 @@ class Result(msgspec.Struct):
 
 
 @contextmanager
-def server(side: str, nodes: int = 1) -> Iterator[dict[str, str]]:
-    """Starts a server, and yields the variables with which libpq reaches it. Both sides use TCP, sync their commits,
-    and have the same locale."""
+def server(side: str, *databases: str, nodes: int = 1) -> Iterator[dict[str, str]]:
+    """Starts a server with these empty databases, and yields the variables with which libpq reaches the first."""
+    with _started(side, nodes) as variables:
+        for name in databases:
+            subprocess.run([installation() / "createdb", name], env=os.environ | variables, check=True)
+        yield variables | {"PGDATABASE": databases[0]}
+
+
+@contextmanager
+def _started(side: str, nodes: int) -> Iterator[dict[str, str]]:
+    """Both sides use TCP, sync their commits, and sort text by its code points."""
     if side == STORE:
         topology = {"nodes": nodes, "replicas": min(nodes, 3), "shards": 2 * nodes}
         with tempfile.TemporaryDirectory() as folder, serve_sql(Path(folder, "cluster"), **topology) as started:
@@ -44,8 +53,8 @@ def server(side: str, nodes: int = 1) -> Iterator[dict[str, str]]:
         (port,) = free_ports(1)
         settings = (f"listen_addresses={HOST}", f"port={port}", "fsync=on")
         with reference(*settings, locale="C.UTF-8") as address:
-            login = {"PGUSER": "postgres", "PGDATABASE": "postgres", "PGOPTIONS": conninfo_to_dict(address)["options"]}
-            yield {"PGHOST": HOST, "PGPORT": str(port), **login}
+            options = conninfo_to_dict(address)["options"]
+            yield {"PGHOST": HOST, "PGPORT": str(port), "PGUSER": "postgres", "PGOPTIONS": options}
 
 
 def run(command: str, variables: dict[str, str], log: Path) -> Result:

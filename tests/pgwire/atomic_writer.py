@@ -44,7 +44,8 @@ def move(fault: str) -> None:
 
 
 def main(config: dict[str, Any]) -> None:
-    store = {"ENGINE": "txstore.backend", "PORT": config["port"], "USER": "admin", "PASSWORD": config["password"]}
+    store = {"ENGINE": "txstore.backend", "HOST": "127.0.0.1", "PORT": config["port"], "NAME": "moving"}
+    store |= {"USER": "admin", "PASSWORD": config["password"]}
     settings.configure(
         DATABASES={"default": store, "billing": database(config["billing"])},
         INSTALLED_APPS=["txstore.atomic"],

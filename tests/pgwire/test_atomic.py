@@ -22,8 +22,10 @@ TABLE = "CREATE TABLE moves (id text PRIMARY KEY, parent text REFERENCES moves D
 
 @pytest.fixture(scope="module")
 def billing(server: SqlServer) -> Iterator[str]:
+    with server.connect() as admin:
+        admin.execute("CREATE DATABASE moving")
     with postgres.server("max_prepared_transactions=8", "shared_buffers=16MB") as address:
-        for each in (server.connect(), psycopg.connect(address, autocommit=True)):
+        for each in (server.connect(dbname="moving"), psycopg.connect(address, autocommit=True)):
             with each:
                 each.execute(TABLE)
         yield address
@@ -56,9 +58,9 @@ def run(server: SqlServer, billing: str, fault: str) -> str:
         ("death after the decision", "died", [1, 1]),
     ],
 )
-def test_both_databases_commit_or_neither(server, connection, billing: str, fault: str, output: str, counts) -> None:
+def test_both_databases_commit_or_neither(server, billing: str, fault: str, output: str, counts) -> None:
     assert run(server, billing, fault) == output
-    with psycopg.connect(billing, autocommit=True) as other:
+    with psycopg.connect(billing, autocommit=True) as other, server.connect(dbname="moving") as connection:
 
         def is_settled() -> bool:
             return not other.execute("TABLE pg_prepared_xacts").fetchall()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.pgwire.django_suite import run
+from tests.apps.comparison import SIDES
+from tests.pgwire.django_suite import run, unlisted_failures
 from tests.support.django_source import fetch
 
 SELECTION = "basic aggregation annotations bulk_create expressions get_or_create lookup many_to_many queries update"
@@ -13,6 +14,7 @@ SELECTION = "basic aggregation annotations bulk_create expressions get_or_create
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 def test_a_selection_of_djangos_tests_passes() -> None:
-    counts, failures = run(fetch(), SELECTION.split())
-    assert failures == []
-    assert counts["ran"] - counts["skipped"] - counts["listed"] > 1_200
+    suite = fetch()
+    postgres, store = (run(suite, SELECTION.split(), side) for side in SIDES)
+    assert unlisted_failures(postgres, store) == []
+    assert len(store.having("passed")) > 1_200

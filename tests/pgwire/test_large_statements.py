@@ -17,7 +17,6 @@ from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
-from txstore.backend.operations import UNICODE
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
 from txstore.protocol.requests import ASK_FOR_PAGES, MAX_TIMEOUT_MS, Request, Statement
 from txstore.protocol.workload import LOADING
@@ -394,9 +393,9 @@ def test_a_cached_result_beyond_the_quota_comes_from_the_shards_in_pages(client)
     assert ASK_FOR_PAGES in raised.value.info.detail
 
 
-def test_djangos_search_that_ignores_case_uses_the_cache(client):
+def test_a_search_that_ignores_case_uses_the_cache(client):
     """The name of its collation begins like those of the catalogs."""
-    sql = f"SELECT count(*) FROM account WHERE UPPER(data::text {UNICODE}) LIKE '%7%'"
+    sql = "SELECT count(*) FROM account WHERE UPPER(data::text COLLATE pg_c_utf8) LIKE '%7%'"
     assert "cached tables" in explain(client, sql)
 
 

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import datetime
-import os
 import re
 import subprocess
-import sys
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -193,15 +191,6 @@ def test_sqlalchemys_orm_creates_writes_and_reflects(server: SqlServer) -> None:
     engine.dispose()
 
 
-def manage(*arguments: str, **variables: str) -> str:
-    """Runs a command of the Django project in the folder `shop`."""
-    command = [sys.executable, "-m", "django", *arguments]
-    environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "tests.pgwire.shop.settings", **variables}
-    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=4 * TIMEOUT_S)
-    assert result.returncode == 0, result.stdout + result.stderr
-    return result.stdout + result.stderr
-
-
 @pytest.mark.long
 def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer) -> None:
     options = ["-Duser.timezone=Europe/Berlin", "-cp", "/usr/share/java/postgresql.jar"]
@@ -209,16 +198,3 @@ def test_jdbc_writes_and_reads_in_the_time_zone_of_its_machine(server: SqlServer
     printed = subprocess.check_output(command, env=server.environment(), text=True, timeout=5 * TIMEOUT_S).splitlines()
     row = "2024-07-01 12:00:00.0 | 2024-07-01 12:00:00+02 | 1.50"
     assert printed == [*[row] * 20, "id int8", "at timestamptz", "n numeric"]
-
-
-@pytest.mark.long
-def test_django_migrates_inspects_and_dumps(server: SqlServer) -> None:
-    env = {"SHOP_PORT": str(server.port), "SHOP_PASSWORD": server.web.password}
-    manage("migrate", "--run-syncdb", **env)
-    assert "price = models.DecimalField(max_digits=10, decimal_places=2)" in manage("inspectdb", "shop_line", **env)
-    assert '"codename": "add_line"' in manage("dumpdata", "auth.permission", **env)
-
-
-@pytest.mark.long
-def test_djangos_tests_get_a_cluster_of_their_own() -> None:
-    assert "Ran 11 tests" in manage("test", "tests.pgwire.shop.cases", SHOP_PORT="1", SHOP_PASSWORD="")

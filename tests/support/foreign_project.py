@@ -12,7 +12,7 @@ from tests.support.certificates import SECRET
 ROOT = Path(__file__).resolve().parents[2]
 SETTINGS = """
 INSTALLED_APPS = ["monitoring", "nodes", "txstore", "txstore.atomic", "txstore.feeds", "txstore.mapreduce"]
-DATABASES = {"default": {"ENGINE": "txstore.backend"}}
+DATABASES = {"default": {"ENGINE": "txstore.backend", "HOST": "127.0.0.1", "NAME": "txstore", "USER": "admin"}}
 TXSTORE_NODES_AT, TXSTORE_SECRET = "127.0.0.1:1", "secret"
 """
 

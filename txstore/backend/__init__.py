@@ -1,1 +1,1 @@
-"""Extends Django's PostgreSQL backend for the store: `"ENGINE": "txstore.backend"` (docs/how-to/django.md)."""
+"""Tells `distributed_atomic` that a database is the store: `"ENGINE": "txstore.backend"` (docs/how-to/django.md)."""

@@ -7,13 +7,14 @@ from pathlib import Path
 from tests.support.foreign_project import run_in_project
 
 PROGRAM = """
-import tomllib
+import atexit, tomllib
 import celery, django, psutil
 from django.conf import settings
 from django.db import connection
 from txstore import distributed_atomic, get_cluster, map_reduce
 from txstore.feeds.subscription import Subscription
 from txstore.server.config.authority import Authority, Subject
+from txstore.testing import temporary_cluster
 
 def by_parity(id):
     yield id % 2, id
@@ -24,8 +25,10 @@ def deliver(page):
         raise SystemExit
 
 django.setup()
-connection.creation.create_test_db(verbosity=0)
-data_dir = connection.creation.data_dir
+cluster = temporary_cluster()
+data_dir, port = cluster.__enter__()
+atexit.register(cluster.__exit__, None, None, None)
+connection.settings_dict.update(PORT=port, PASSWORD=(data_dir / "admin-password").read_text().strip())
 assert psutil.Process().children()[0].environ()["TXSTORE_COMPILE"] == "0"
 settings.TXSTORE_NODES_AT = tomllib.loads((data_dir / "nodes/n1/config.toml").read_text())["listen"]
 subject = Subject("application", "shop", rights=["read", "schema", "atomic", "feeds", "mapreduce"])

@@ -1,1 +1,1 @@
-"""A small Django project that uses `txstore.backend`."""
+"""A small Django project that knows nothing of txstore."""

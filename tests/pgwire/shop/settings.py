@@ -1,15 +1,8 @@
-"""Configures the project from the variables that test_tools.py sets."""
+"""Configures the project from libpq's variables, which test_django.py sets."""
 
 import os
 
-DATABASES = {
-    "default": {
-        "ENGINE": "txstore.backend",
-        "PORT": os.environ["SHOP_PORT"],
-        "USER": "admin",
-        "PASSWORD": os.environ["SHOP_PASSWORD"],
-    }
-}
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]}}
 INSTALLED_APPS = [
     *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes", "sessions", "messages")),
     "tests.pgwire.shop",
