@@ -2,6 +2,7 @@
 
     TXSTORE_NODES_AT = "10.0.0.1:7101,10.0.0.2:7101,10.0.0.3:7101"
     TXSTORE_SECRET = os.environ["TXSTORE_SECRET"]
+    TXSTORE_DATABASE = "shop"  # unless it is "txstore"
 
 Instead of these, `STORE_CLIENT` may name a function that gives the client; txstore's own web server does so, because
 its data directory knows which nodes there are.
@@ -19,6 +20,12 @@ from txstore.once import once
 
 def get_cluster() -> Cluster:
     """Returns the client without connecting. Raises ImproperlyConfigured, naming the setting at fault."""
+    database = getattr(settings, "TXSTORE_DATABASE", "")
+    return library_cluster().in_database(database) if database else library_cluster()
+
+
+def library_cluster() -> Cluster:
+    """Returns the client for the library's own tables, which are in the database `txstore`."""
     if path := getattr(settings, "STORE_CLIENT", ""):
         found: Cluster = import_string(path)()
         return found

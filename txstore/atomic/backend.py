@@ -14,7 +14,7 @@ from django.db import Error, connections, transaction
 from txstore.atomic import decisions, group_commit
 from txstore.atomic.databases import check_no_transaction
 from txstore.atomic.decisions import Branch, DecisionRef
-from txstore.conf import get_cluster
+from txstore.conf import library_cluster
 from txstore.protocol.requests import Statement
 from txstore.protocol.workload import owner_of
 from txstore.transactions import TxnScope
@@ -63,7 +63,7 @@ class BackendBranch:
         if not self._id:
             return group_commit.decide(branches)
         if branches:
-            txn = get_cluster().on_behalf_of(owner_of(self._id)).attach(self._id)
+            txn = library_cluster().on_behalf_of(owner_of(self._id)).attach(self._id)
             txn.submit([Statement(*decisions.insert(branches), is_internal=True)])
         self._atomic.close()
         return DecisionRef(self._id)

@@ -31,8 +31,9 @@ from txstore.atomic.databases import check_can_participate, is_backend, is_withi
 from txstore.atomic.decisions import Branch, DecisionRef
 from txstore.atomic.recovery import CommittedBranch, cleanup_queue
 from txstore.atomic.statements import new_label, track_statements
-from txstore.conf import get_cluster
+from txstore.conf import library_cluster
 from txstore.errors import DID_NOT_HAPPEN, BadRequest, StoreError
+from txstore.protocol.requests import Statement
 from txstore.transactions import TxnScope, activate, in_transaction, nested_block, run_commit_hooks
 
 logger = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ class ClientBranch:
             return group_commit.decide(branches)
         txn = self._scope.txn
         if branches:
-            txn.execute(*decisions.insert(branches))
+            txn.submit([Statement(*decisions.insert(branches), is_internal=True)])
         txn.commit()
         return DecisionRef(txn.id)
 
@@ -245,7 +246,7 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
 
 def _prepare(aliases: Sequence[str], store: StoreBranch, branches: list[Branch]) -> None:
     """Adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens."""
-    prefix, user = decisions.prefix(get_cluster()), decisions.user(get_cluster())
+    prefix, user = decisions.prefix(library_cluster()), decisions.user(library_cluster())
     for alias in sorted(aliases):  # snapshot.py locks in the same order
         connection = connections[alias]
         branches.append(

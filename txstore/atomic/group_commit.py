@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from txstore.atomic import decisions
 from txstore.atomic.decisions import Branch, DecisionRef
-from txstore.conf import get_cluster
+from txstore.conf import library_cluster
 from txstore.errors import Conflict, ConstraintViolation, OutcomeUnknown, StoreError
 
 MAX_GROUP_BRANCHES = 20  # nodes plan the INSERT of a larger group in a worker process, which is slower
@@ -55,7 +55,7 @@ def _write(group: Sequence[_PendingDecision]) -> None:
     timeout = max(MIN_TIMEOUT_S, group[0].deadline - time.monotonic())
     try:
         insert = decisions.insert([branch for each in group for branch in each.branches])
-        id = get_cluster().execute_many([insert], timeout=timeout).id
+        id = library_cluster().execute_many([insert], timeout=timeout).id
     except ConstraintViolation:
         for each in group:  # one late decision must not fail the others
             if len(group) > 1:

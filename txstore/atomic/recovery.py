@@ -38,7 +38,7 @@ from txstore.atomic import commands, deadlocks, decisions, group_commit
 from txstore.atomic.databases import IDENTITY, name_of, postgresql_aliases
 from txstore.client import Cluster
 from txstore.client.threads import check_no_gevent
-from txstore.conf import get_cluster
+from txstore.conf import library_cluster
 from txstore.errors import StoreError
 from txstore.protocol.applications import decision_owner
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, MAX_ANNOTATIONS
@@ -92,7 +92,7 @@ def clean_up() -> None:
     waiting = [cleanup_queue.popleft() for _ in range(len(cleanup_queue))]
     for start in range(0, len(waiting), CLEANUP_BATCH_SIZE):
         branches, annotations = waiting[start : start + CLEANUP_BATCH_SIZE], defaultdict[int, list[Any]](list)
-        decisions.delete(get_cluster(), [branch.row for branch in branches])
+        decisions.delete(library_cluster(), [branch.row for branch in branches])
         for branch in branches:
             id, position = branch.decided
             name = f"{name_of(branch.alias)} ({position + 1})" if position else name_of(branch.alias)
@@ -102,7 +102,7 @@ def clean_up() -> None:
                     (id, _us(branch.at), "committed", name, branch.by),
                 ]
         for owner, steps in annotations.items():  # an application names the owner, who may be its SQL user
-            get_cluster().on_behalf_of(owner).annotate(steps)
+            library_cluster().on_behalf_of(owner).annotate(steps)
 
 
 def _us(at: datetime) -> int:
@@ -142,7 +142,7 @@ class RecoveryResult(NamedTuple):
 
 def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
     """Commits or rolls back the branches in this database that are older than `grace_s`."""
-    store, counts, foreign = get_cluster(), Counter[str](), dict[str, datetime]()
+    store, counts, foreign = library_cluster(), Counter[str](), dict[str, datetime]()
     with connections[alias].cursor() as cursor:
         cursor.execute(PREPARED)
         found = cursor.fetchall()
@@ -182,7 +182,7 @@ def _settle(store: Cluster, alias: str, name: str, since: datetime) -> str:
 
 def delete_decisions(alias: str) -> None:
     """Deletes the decisions that dead processes left behind for this database's committed branches."""
-    store = get_cluster()
+    store = library_cluster()
     with connections[alias].cursor() as cursor:
         cursor.execute(PRIMARY_IDENTITY)
         for (database,) in cursor.fetchall():

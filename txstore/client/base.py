@@ -91,6 +91,10 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         itself. Other numbers raise BadRequest."""
         return type(self)(self._pool, self._timeout, user, self._channel.database)
 
+    @property
+    def database(self) -> str:
+        return self._channel.database
+
     def in_database(self, name: str) -> Self:
         """Returns a client whose statements, tables and feeds are those of this database. It shares the connections,
         like `on_behalf_of`. Its calls raise BadRequest (3D000) if there is no such database."""

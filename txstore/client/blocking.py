@@ -178,6 +178,10 @@ class Cluster:
         """See `BaseCluster.on_behalf_of`."""
         return Cluster(self._base.on_behalf_of(user))
 
+    @property
+    def database(self) -> str:
+        return self._base.database
+
     def in_database(self, name: str) -> Cluster:
         """See `BaseCluster.in_database`."""
         return Cluster(self._base.in_database(name))

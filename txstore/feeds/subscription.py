@@ -12,9 +12,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NoReturn
 
-from txstore.client import Lock
+from txstore.client import Cluster, Lock
 from txstore.client.blocking import read_feed
-from txstore.conf import get_cluster
+from txstore.conf import get_cluster, library_cluster
 from txstore.errors import UNKNOWN, LockLost, StoreError
 from txstore.protocol import library_sql
 from txstore.protocol.feed import Changes
@@ -34,6 +34,7 @@ class Subscription:
 
     name: str
     table: str
+    database: str = ""  # unless it is that of the settings
 
     def run(self, deliver: Callable[[Changes], None]) -> NoReturn:
         """Waits until no other process runs the subscription, and then delivers for ever. A new subscription begins
@@ -52,15 +53,18 @@ class Subscription:
         """Sets and returns the position. `after` is as in `Cluster.changes`. Raises LockNotAvailable while it runs."""
         with self._lock(blocking=False) as lock:
             self._create_table()
-            return self._save(lock, get_cluster().changes(self.table, after, limit=1, until=1).position)
+            return self._save(lock, self._source().changes(self.table, after, limit=1, until=1).position)
+
+    def _source(self) -> Cluster:
+        return get_cluster().in_database(self.database) if self.database else get_cluster()
 
     def _lock(self, blocking: bool) -> Lock:
-        return get_cluster().lock(library_sql.FEED_LOCKS + self.name, TTL_S, blocking=blocking)
+        return library_cluster().lock(library_sql.FEED_LOCKS + self.name, TTL_S, blocking=blocking)
 
     def _follow(self, lock: Lock, deliver: Callable[[Changes], None]) -> None:
         position, delivered_at = self._saved_position(lock), time.monotonic()
         logger.info("The feed %s follows %s from %s.", self.name, self.table, position)
-        for page in read_feed(get_cluster, self.table, position, retries=False):
+        for page in read_feed(self._source, self.table, position, retries=False):
             if lock.is_lost:
                 return
             if page.changes or time.monotonic() > delivered_at + RESOLVED_EVERY_S:
@@ -86,17 +90,17 @@ class Subscription:
 
     def _saved_position(self, lock: Lock) -> str:
         self._create_table()
-        for (position,) in get_cluster().query(library_sql.FEED_FIND, [self.name]):
+        for (position,) in library_cluster().query(library_sql.FEED_FIND, [self.name]):
             return str(position)
-        return self._save(lock, get_cluster().changes(self.table, until=1).position)
+        return self._save(lock, self._source().changes(self.table, until=1).position)
 
     def _create_table(self) -> None:
-        get_cluster().submit(Request([Statement(library_sql.FEED_CREATE, is_internal=True)]))
+        library_cluster().submit(Request([Statement(library_sql.FEED_CREATE, is_internal=True)]))
 
     def _save(self, lock: Lock, position: str) -> str:
         steps = [
             Statement(library_sql.FEED_DELETE, [self.name], is_internal=True),
             Statement(library_sql.FEED_INSERT, [self.name, position], is_internal=True),
         ]
-        get_cluster().submit(Request(steps), fence=lock)
+        library_cluster().submit(Request(steps), fence=lock)
         return position

@@ -19,7 +19,7 @@ from django.utils.module_loading import import_string
 from txstore.client import Cluster
 from txstore.client.arguments import AsOf
 from txstore.client.statements import Params
-from txstore.conf import get_cluster
+from txstore.conf import get_cluster, library_cluster
 from txstore.errors import StoreError
 from txstore.mapreduce import table
 from txstore.mapreduce.table import TIMEOUT_S, JobSpec
@@ -61,10 +61,11 @@ def map_reduce(
     """
     if concurrency < 1 or not 0.1 <= ttl <= timeout:
         raise ValueError("`concurrency` must be at least 1, and `ttl` must lie between 0.1 and `timeout`")
-    cluster, job, combine = get_cluster(), uuid4().hex, import_string(reduce)
+    cluster, job, combine = library_cluster(), uuid4().hex, import_string(reduce)
     shards = [shard.name for shard in cluster.shards(TIMEOUT_S) if shard.slots]
-    ts = cluster.page(sql, params, page_rows=1, timeout=TIMEOUT_S, as_of=as_of, shard=shards[0]).session_token
-    table.create(cluster, job, shards, JobSpec(sql, params, map, reduce, ts))
+    source = get_cluster()
+    ts = source.page(sql, params, page_rows=1, timeout=TIMEOUT_S, as_of=as_of, shard=shards[0]).session_token
+    table.create(cluster, job, shards, JobSpec(sql, params, map, reduce, ts, source.database))
     try:
         _wait(_Dispatcher(cluster, job, ttl), concurrency, progress, timeout)
         values: dict[Any, Any] = {}

@@ -14,7 +14,7 @@ from kombu.utils.json import dumps, loads
 
 from txstore.client import Cluster, Lock
 from txstore.protocol import library_sql
-from txstore.protocol.requests import Value
+from txstore.protocol.requests import DEFAULT_DATABASE, Value
 
 TIMEOUT_S = 60.0  # for each request, so that a job outlasts the loss of a node
 
@@ -29,6 +29,7 @@ class JobSpec(NamedTuple):
     map: str
     reduce: str
     ts: int
+    database: str = DEFAULT_DATABASE
 
 
 class TaskState(NamedTuple):

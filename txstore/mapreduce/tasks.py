@@ -14,7 +14,7 @@ from celery import shared_task
 from django.utils.module_loading import import_string
 
 from txstore.client import Cluster
-from txstore.conf import get_cluster
+from txstore.conf import library_cluster
 from txstore.errors import UNKNOWN, ExpectationFailed, LockLost, LockNotAvailable, StoreError
 from txstore.mapreduce import table
 from txstore.mapreduce.table import TIMEOUT_S, JobSpec, MapTask
@@ -57,9 +57,10 @@ def _run(task: MapTask) -> None:
 def _map_and_reduce(task: MapTask, job: JobSpec) -> dict[Any, Any]:
     map, reduce = import_string(job.map), import_string(job.reduce)
     reduced: dict[Any, Any] = {}
+    source = task.cluster.in_database(job.database)
     cursor = ""
     while True:
-        page = task.cluster.page(job.sql, job.params, cursor, timeout=TIMEOUT_S, as_of=job.ts, shard=task.shard)
+        page = source.page(job.sql, job.params, cursor, timeout=TIMEOUT_S, as_of=job.ts, shard=task.shard)
         for row in page:
             fold(reduced, map(*row), reduce)
         task.advance(len(page))
@@ -76,4 +77,4 @@ def _is_interruption(error: Exception) -> bool:
 
 @shared_task(name="txstore.map_shard")
 def map_shard(job: str, shard: str, ttl: float) -> None:
-    attempt(get_cluster(), job, shard, ttl)
+    attempt(library_cluster(), job, shard, ttl)

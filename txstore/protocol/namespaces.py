@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import re
 
-from txstore.protocol.requests import DEFAULT_DATABASE
-
+DEFAULT_DATABASE = "txstore"
 DATABASE_PREFIX = "@/"
 BUILT_IN = {DEFAULT_DATABASE: "", **{name: f"@{name}#0/" for name in ("postgres", "template0", "template1")}}
 """Maps the databases that every cluster has to their namespaces. They get an entry when they are first altered."""

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from txstore.protocol import namespaces
 from txstore.protocol.effects import Effect
 from txstore.protocol.roles import ADMIN, NO_GRANTS, Privileges
 
@@ -78,7 +79,7 @@ class TimeSettings(msgspec.Struct, array_like=True, frozen=True):
 
 
 DEFAULT_TIMES = TimeSettings()
-DEFAULT_DATABASE = "txstore"
+DEFAULT_DATABASE = namespaces.DEFAULT_DATABASE
 
 
 class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_hash=True):
@@ -312,6 +313,10 @@ class SchemaObject(msgspec.Struct, array_like=True, frozen=True):
     shard_by: list[str]
     namespace: str = ""  # only a database has this, and the names of its objects begin with it
     privileges: Privileges = NO_GRANTS
+
+    @property
+    def local_name(self) -> str:
+        return namespaces.local_name(self.name)
 
 
 class DatabaseInfo(msgspec.Struct, array_like=True, frozen=True):

@@ -16,6 +16,7 @@ from django.conf import settings
 
 from txstore.client import Cluster
 from txstore.errors import Unavailable
+from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server.config.data_dir import UP, DataDirError
 
 if TYPE_CHECKING:  # programs without Django's apps use this module, too
@@ -51,9 +52,10 @@ def own_node() -> Cluster:
     return Cluster.connect(f"{loopback}:{host.node_port}", secret=settings.DATA_DIR.cluster_secret_file)
 
 
-def on_behalf_of(user: AbstractBaseUser) -> Cluster:
+def on_behalf_of(user: AbstractBaseUser, database: str = DEFAULT_DATABASE) -> Cluster:
     """Returns a client whose transactions belong to this Django user."""
-    return cluster().on_behalf_of(user.pk)
+    client = cluster().on_behalf_of(user.pk)
+    return client if database == DEFAULT_DATABASE else client.in_database(database)
 
 
 def servers() -> list[str]:

@@ -13,6 +13,7 @@ from msgspec.structs import asdict
 from txstore.client.lock_table import LEASE_PATTERN
 from txstore.protocol import ids
 from txstore.protocol.json_values import time_to_json
+from txstore.protocol.requests import DEFAULT_DATABASE
 
 MIN_BIGINT, MAX_BIGINT = -(2**63), 2**63 - 1
 DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS = 10_000, 60_000
@@ -92,6 +93,13 @@ class File(Struct):
     headers: dict[str, str] = {}
 
 
+DatabaseName = Annotated[Name, doc("The database of the store that the request is for.")]
+
+
+class DatabaseQuery(Input):
+    dbname: DatabaseName = DEFAULT_DATABASE
+
+
 class PageQuery(Input):
     """Asks for one page. Lists are sorted by a key that never changes, so pages neither repeat nor skip entries."""
 
@@ -101,6 +109,8 @@ class PageQuery(Input):
     def next_path(self, path: str, after: object) -> str:
         """Returns the address of the page that starts behind `after`."""
         filters = {name: value for name, value in asdict(self).items() if value and name not in ("limit", "after")}
+        if filters.get("dbname") == DEFAULT_DATABASE:
+            del filters["dbname"]
         return f"{path}?{urlencode({**filters, 'limit': self.limit, 'after': after})}"
 
 

@@ -33,7 +33,7 @@ from txstore.client import Cluster
 from txstore.errors import DID_NOT_HAPPEN, BadRequest, Conflict, ExpectationFailed, NotFound, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.json_values import result_to_json
-from txstore.protocol.requests import COMMITTED, Reply, Request, Statement
+from txstore.protocol.requests import COMMITTED, DEFAULT_DATABASE, Reply, Request, Statement
 from txstore.server import store
 from txstore.server.databases import commands, registry, sessions
 from txstore.server.tracing import databases as tracing
@@ -142,7 +142,9 @@ RESERVE_S, RESERVE_SHARE = 1.0, 0.2  # the part of the timeout that is reserved 
 PAUSE_S, MAX_PAUSE_S = 0.01, 0.5
 
 
-def transact(user: AbstractUser, requested: Request, databases: Sequence[str]) -> RequestBranch:
+def transact(
+    user: AbstractUser, requested: Request, databases: Sequence[str], dbname: str = DEFAULT_DATABASE
+) -> RequestBranch:
     """Runs the request, and returns the branch with the reply and the results. `databases` names the database of each
     statement, with "" for txstore's own tables."""
     names = sorted({name for name in databases if name})
@@ -153,11 +155,13 @@ def transact(user: AbstractUser, requested: Request, databases: Sequence[str]) -
             raise BadRequest(message, sqlstate="3D000", statement=index, detail={"database": name})
         if name:
             commands.require_dml(requested.statements[index].sql, index)
-    return _DistributedTransaction(user, requested, databases, names).run()
+    return _DistributedTransaction(user, requested, databases, names, dbname).run()
 
 
 class _DistributedTransaction:
-    def __init__(self, user: AbstractUser, requested: Request, databases: Sequence[str], names: Sequence[str]) -> None:
+    def __init__(
+        self, user: AbstractUser, requested: Request, databases: Sequence[str], names: Sequence[str], dbname: str
+    ) -> None:
         self._request, self._names = requested, names
         self._deadline = time.monotonic() + requested.timeout_ms / 1000
         self._reserve_s = min(RESERVE_S, requested.timeout_ms / 1000 * RESERVE_SHARE)
@@ -168,7 +172,12 @@ class _DistributedTransaction:
         request = replace(requested, statements=[requested.statements[index] for index in local])
         foreign = [(name, index, *msgspec.structs.astuple(requested.statements[index])) for index, name in self._steps]
         self._branch = RequestBranch(
-            store.on_behalf_of(user), user.pk, local=request, indexes=local, foreign=foreign, left_s=self._left_s
+            store.on_behalf_of(user, dbname),
+            user.pk,
+            local=request,
+            indexes=local,
+            foreign=foreign,
+            left_s=self._left_s,
         )
 
     def _left_s(self) -> float:

@@ -91,7 +91,8 @@ def _listed(request: HttpRequest) -> dict[str, Any]:
 
 
 def _searched_text(each: Connection) -> str:
-    return f"{each.pid} {each.user} {each.address} {each.application} {each.state} {each.statement}".lower()
+    facts = each.pid, each.user, each.database, each.address, each.application, each.state, each.statement
+    return " ".join(map(str, facts)).lower()
 
 
 urlpatterns = [

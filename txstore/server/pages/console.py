@@ -22,11 +22,20 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest, Forbidden, StoreError
 from txstore.protocol import classifier, ids
 from txstore.protocol.lexer import split_statements
-from txstore.protocol.requests import PAGE_ROWS, SPOOLED, PageRequest, Reply, Request, Result, Statement
+from txstore.protocol.requests import (
+    DEFAULT_DATABASE,
+    PAGE_ROWS,
+    SPOOLED,
+    PageRequest,
+    Reply,
+    Request,
+    Result,
+    Statement,
+)
 from txstore.server import store
 from txstore.server.accounts.admission import WRITE_SOME, is_admitted
 
-TIMEOUT_S = 30
+TIMEOUT_S, LISTING_S = 30, 2
 MAX_CHARACTERS, MAX_STATEMENTS = 100_000, 100
 MAX_ROWS, MAX_CELLS, MAX_CELL_CHARACTERS = 200, 10_000, 500  # MAX_CELLS is for all results together
 EXCERPT_CHARACTERS = 80  # on each side of an error
@@ -54,16 +63,31 @@ def console(request: HttpRequest) -> HttpResponse:
         return render_page(request, "txstore/console", "SQL console", {}, 403)
     sql = (request.POST or request.GET).get("sql", "").replace("\r\n", "\n")
     context = {"sql": sql, "nonce": uuid4(), "timeout_s": TIMEOUT_S, "max_rows": MAX_ROWS}
+    context |= database_context(request)
     if request.method == "POST":
         context["form"] = form = ConsoleForm(request.POST)
         if form.is_valid():
-            context |= run(request.user, sql, MAX_ROWS, TIMEOUT_S, form.cleaned_data["nonce"])
+            context |= run(request.user, context["dbname"], sql, MAX_ROWS, TIMEOUT_S, form.cleaned_data["nonce"])
             if "failure" in context:  # it may have committed, so the next try needs the same idempotency key
                 context["nonce"] = form.cleaned_data["nonce"]
     return render_page(request, "txstore/console", "SQL console", context)
 
 
-def run(user: User, sql: str, max_rows: int, timeout_s: float, nonce: UUID | None = None) -> dict[str, Any]:
+def database_context(request: HttpRequest) -> dict[str, Any]:
+    """Returns the database that the request names, and those that a page offers."""
+    chosen, names = dbname_of(request), set[str]()
+    with suppress(StoreError):
+        names = {each.name for each in store.cluster().databases(timeout=LISTING_S) if each.allows_connections}
+    return {"dbname": chosen, "databases": sorted(names | {chosen})}
+
+
+def dbname_of(request: HttpRequest) -> str:
+    return (request.POST or request.GET).get("dbname") or DEFAULT_DATABASE
+
+
+def run(
+    user: User, dbname: str, sql: str, max_rows: int, timeout_s: float, nonce: UUID | None = None
+) -> dict[str, Any]:
     """Returns the `reply` and its `results`, or a `failure`. The user must be allowed to read. Without a `nonce`, the
     transaction is read-only."""
     commands = [
@@ -72,7 +96,9 @@ def run(user: User, sql: str, max_rows: int, timeout_s: float, nonce: UUID | Non
     ]
     begun = time.monotonic()
     try:
-        reply = _submit(user, commands, max_rows, timeout_s, str(uuid5(nonce, sql)) if nonce else "")
+        reply = _submit(
+            user, dbname, commands, max_rows, timeout_s, str(uuid5(nonce, f"{dbname} {sql}")) if nonce else ""
+        )
     except StoreError as error:
         return {"failure": _failure(error, sql, commands)}
     shown = min(max_rows, MAX_CELLS // max(1, sum(len(each.columns) for each in reply.results)))
@@ -80,10 +106,10 @@ def run(user: User, sql: str, max_rows: int, timeout_s: float, nonce: UUID | Non
     return {"reply": reply, "results": results, "took_s": time.monotonic() - begun}
 
 
-def _submit(user: User, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:
+def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:
     if not 1 <= len(commands) <= MAX_STATEMENTS:
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
-    cluster, may_write = store.on_behalf_of(user), bool(key) and is_admitted(user, WRITE_SOME)
+    cluster, may_write = store.on_behalf_of(user, dbname), bool(key) and is_admitted(user, WRITE_SOME)
     only_reads = all(each.kind == classifier.READ for each in commands)
     session = json.dumps({"pid": 0, "settings": {}})
     statements = [Statement(each.sql, as_text=True, session=session) for each in commands]

@@ -19,6 +19,7 @@ from monitoring.pages.views import may_read, render_page, staff_fragment, staff_
 from monitoring.pages.workload import period_context
 from monitoring.workload import usage
 from txstore.errors import StoreError
+from txstore.protocol.namespaces import local_name, namespace_of
 from txstore.protocol.requests import SchemaObject, TableInfo
 from txstore.server import store
 from txstore.server.pages import console
@@ -59,7 +60,8 @@ class Table:
 
     def matches(self, wanted: str) -> list[str]:
         """Returns the columns and indexes whose names contain this text."""
-        return [each.name for each in (*self.info.columns, *self.indexes) if wanted in each.name.lower()]
+        names = [*(each.name for each in self.info.columns), *(each.local_name for each in self.indexes)]
+        return [name for name in names if wanted in name.lower()]
 
 
 @staff_page
@@ -77,7 +79,8 @@ def index_live(request: HttpRequest) -> HttpResponse:
         matches = table.matches(wanted) if not is_named and may_read(request) else []
         if is_named or matches:
             counts = {"columns": len(table.info.columns), "indexes": len(table.indexes)}
-            rows.append({"name": name, "matches": matches, **counts, **_totals(context, name)})
+            rows.append({"name": name, "matches": matches, **counts, **_totals(context, table.definition.name)})
+    context |= {} if "error" in context else console.database_context(request)
     rows.sort(key=lambda row: -(row.get(order) or 0))
     page = Paginator(rows, PAGE_SIZE).get_page(request.GET.get("page"))
     return render(request, "txstore/_tables.html", context | {"page": page, "by": order, "orders": ORDERS})
@@ -92,7 +95,11 @@ def detail(request: HttpRequest) -> HttpResponse:
 def detail_live(request: HttpRequest) -> HttpResponse:
     context, name = _context(request), request.GET.get("name", "")
     if table := context["tables"].get(name):
-        context |= {"table": table, "total": _totals(context, name), "usage": context["figures"].get(name)}
+        context |= {
+            "table": table,
+            "total": _totals(context, table.definition.name),
+            "usage": context["figures"].get(table.definition.name),
+        }
         context["indexes"] = [(each, _totals(context, each.name)) for each in table.indexes]
     return render(request, "txstore/_table.html", context)
 
@@ -102,32 +109,36 @@ def first_rows(request: HttpRequest) -> HttpResponse:
     if not may_read(request):
         raise PermissionDenied
     try:
-        table = _tables().get(request.GET.get("name", ""))
+        table = _tables(console.dbname_of(request)).get(request.GET.get("name", ""))
     except StoreError:
         table = None  # the other part of the page says why
-    context = console.run(request.user, table.query, FIRST_ROWS, TIMEOUT_S) if table else {}
+    context = console.run(request.user, console.dbname_of(request), table.query, FIRST_ROWS, TIMEOUT_S) if table else {}
     return render(request, "txstore/_results.html", context)
 
 
 def _context(request: HttpRequest) -> dict[str, Any]:
     try:
-        tables, answer, shards = _tables(), _sizes.get(fresh_s=1), store.cluster().shards(TIMEOUT_S)
+        tables = _tables(console.dbname_of(request))
+        answer, shards = _sizes.get(fresh_s=1), store.cluster().shards(TIMEOUT_S)
     except StoreError as error:
         return {"tables": {}, "error": str(error)}
     figures = {each["name"]: each for each in usage.tables(period_context(request)["interval"], answer.sizes)}
     return {"tables": tables, "answer": answer, "figures": figures, "shard_count": len(shards) - 1}
 
 
-def _tables() -> dict[str, Table]:
+def _tables(dbname: str) -> dict[str, Table]:
     """Returns the users' tables in the order of their names. Raises a StoreError."""
     cluster, parts = store.cluster(), defaultdict[str, list[SchemaObject]](list)
-    objects = {each.name: each for each in cluster.definitions(TIMEOUT_S)}
+    namespaces = [each.namespace for each in cluster.databases(dbname, TIMEOUT_S)]
+    objects = {
+        each.local_name: each for each in cluster.definitions(TIMEOUT_S) if namespace_of(each.name) in namespaces
+    }
     for each in objects.values():
         for name in each.needs[:1]:
-            parts[name].append(each)
+            parts[local_name(name)].append(each)
     return {
         info.name: Table(info, objects[info.name], parts[info.name])
-        for info in cluster.tables(timeout=TIMEOUT_S)
+        for info in cluster.in_database(dbname).tables(timeout=TIMEOUT_S)
         if info.name in objects
     }
 

@@ -61,6 +61,7 @@ def _describe(session: SqlSession) -> Connection:
         id=_id_of(session),
         pid=session.pid,
         user=session.user.account.name,
+        database=session.settings.context.database,
         address=session.channel.address,
         application=session.settings["application_name"][:64],
         is_encrypted=session.channel.is_encrypted,

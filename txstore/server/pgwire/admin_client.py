@@ -37,6 +37,7 @@ class Connection(msgspec.Struct, frozen=True):
     state_ms: int
     statement: str
     transaction: str
+    database: str = ""
 
 
 def admin_password() -> str:

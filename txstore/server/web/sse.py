@@ -26,6 +26,7 @@ from txstore.client.feeds import MIN_POLL_S
 from txstore.errors import BadRequest, StoreError, TooManyRequests
 from txstore.protocol import ids
 from txstore.protocol.feed import Changes, page_to_json
+from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
 from txstore.server.config.environment import WebLimits
 from txstore.server.web.connections import HttpConnection
@@ -60,12 +61,17 @@ class _Page(msgspec.Struct):
 _decode = msgspec.json.Decoder(_Page, strict=False).decode
 
 
+class FeedName(NamedTuple):
+    database: str
+    name: str
+
+
 class FeedTail:
     """Follows a table for all of its streams, and keeps its latest pages as events. It reads in a thread of its own,
     from the end of the event `last` on and on behalf of `user`. It `is_closed` after an error, which each stream then
     meets in a request of its own. Only the event loop changes its attributes."""
 
-    def __init__(self, table: str, user: int, last: ServerSentEvent) -> None:
+    def __init__(self, table: FeedName, user: int, last: ServerSentEvent) -> None:
         self.events: dict[str, ServerSentEvent] = {}  # by the position at which they begin
         self.resolved = last.resolved
         self.streams = 0
@@ -93,10 +99,15 @@ class FeedTail:
             self._bytes -= len(self.events.pop(next(iter(self.events))).data)
         self._wake()
 
-    def _follow(self, loop: asyncio.AbstractEventLoop, table: str, user: int, position: str) -> None:
+    def _follow(self, loop: asyncio.AbstractEventLoop, table: FeedName, user: int, position: str) -> None:
         with suppress(StoreError, RuntimeError):  # the second one means that the server has closed its loop
             try:
-                pages = read_feed(lambda: store.cluster().on_behalf_of(user), table, position, retries=False)
+                pages = read_feed(
+                    lambda: store.cluster().on_behalf_of(user).in_database(table.database),
+                    table.name,
+                    position,
+                    retries=False,
+                )
                 while not self.is_closed:
                     position = self._read(loop, pages, position)
             finally:
@@ -137,6 +148,10 @@ def _query(scope: Any) -> dict[str, str]:
     return dict(parse_qsl(scope["query_string"].decode("latin1"), keep_blank_values=True))
 
 
+def _feed_of(scope: Any) -> FeedName:
+    return FeedName(_query(scope).get("dbname", DEFAULT_DATABASE), scope["path"].removeprefix(PATH))
+
+
 def _with_query(scope: Any, query: dict[str, Any]) -> Any:
     return {**scope, "query_string": urlencode(query).encode()}
 
@@ -145,7 +160,7 @@ class _UserStreams:
     """Counts one user's streams by their tables, and lets only a few of them ask Django at once."""
 
     def __init__(self) -> None:
-        self.tables: Counter[str] = Counter()
+        self.tables: Counter[FeedName] = Counter()
         self.requests = asyncio.Semaphore(MAX_REQUESTS_PER_USER)
 
 
@@ -154,14 +169,14 @@ class EventStreams:
 
     def __init__(self, limits: WebLimits) -> None:
         self._limits = limits
-        self._tails: dict[str, FeedTail] = {}
+        self._tails: dict[FeedName, FeedTail] = {}
         self._users: dict[int, _UserStreams] = {}
 
     def rejection(self, scope: Any, user: int) -> RawResponse | None:
         """Says why the stream cannot begin. If it can, call `serve` at once."""
         if "until" in _query(scope):
             return problem(BadRequest('A stream has no end, so it does not take "until".').info)
-        table, tables = scope["path"].removeprefix(PATH), self._users.get(user, _UserStreams()).tables
+        table, tables = _feed_of(scope), self._users.get(user, _UserStreams()).tables
         limit = self._limits.connections // 4
         if tables.total() >= limit or sum(each.tables.total() for each in self._users.values()) >= 2 * limit:
             return problem(TooManyRequests(f"A user may have {limit} streams, and all users {2 * limit}.").info, 1)
@@ -173,7 +188,7 @@ class EventStreams:
         self, scope: Any, user: int, first: RawResponse, handler: Handler, send: Callable[..., Any]
     ) -> None:
         """Sends the first page and all later ones, until the caller disconnects or an error ends the stream."""
-        table, usage = scope["path"].removeprefix(PATH), self._users.setdefault(user, _UserStreams())
+        table, usage = _feed_of(scope), self._users.setdefault(user, _UserStreams())
         stream = _Stream(scope, self._limits, usage.requests, handler, send, ServerSentEvent.of(first.body))
         del first  # it may have megabytes
         usage.tables[table] += 1
@@ -186,14 +201,14 @@ class EventStreams:
                 del self._users[user]
             self._count(table)
 
-    def _count(self, table: str) -> None:
+    def _count(self, table: FeedName) -> None:
         """Tells the table's tail how many streams it has, and ends it with the last one."""
         if (tail := self._tails.get(table)) is not None:
             tail.streams = sum(each.tables[table] for each in self._users.values())
             if not tail.streams:
                 self._tails.pop(table).end()
 
-    def _tail(self, table: str, user: int, last: ServerSentEvent) -> FeedTail | None:
+    def _tail(self, table: FeedName, user: int, last: ServerSentEvent) -> FeedTail | None:
         """Returns the table's tail. Only a stream that has caught up starts one."""
         if table in self._tails and self._tails[table].is_closed:
             del self._tails[table]
@@ -262,7 +277,8 @@ class _Stream:
 
     async def _read_page(self, **query: int) -> None:
         async with self._requests:
-            scope = _with_query(self._scope, {"after": self._last.position, **query})
+            dbname = _feed_of(self._scope).database
+            scope = _with_query(self._scope, {"dbname": dbname, "after": self._last.position, **query})
             response = None if self._connection.transport.is_closing() else await self._handler(scope)
         if response is None:
             raise _StreamClosed

@@ -31,12 +31,15 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("name", help="the name under which the position is saved")
         parser.add_argument("table")
+        parser.add_argument("--database", default="", help="(default: the setting TXSTORE_DATABASE, or txstore)")
         one = parser.add_mutually_exclusive_group()
         one.add_argument("--webhook", metavar="URL", help=f"post each page there, signed with {SECRET} if that is set")
         one.add_argument("--move-to", metavar="TIME", help="only set the position: to a position, a time or now")
 
-    def handle(self, *, name: str, table: str, webhook: str | None, move_to: str | None, **_: Any) -> None:
-        subscription = Subscription(name, table)
+    def handle(
+        self, *, name: str, table: str, database: str, webhook: str | None, move_to: str | None, **_: Any
+    ) -> None:
+        subscription = Subscription(name, table, database)
         if webhook is not None and not re.fullmatch(r"https?://[^/?#@\s]+([/?]\S*)?", webhook):
             raise CommandError("--webhook takes a URL that begins with http:// or https://, without a user's name.")
         if webhook is None and move_to is None and not changed.has_listeners(Subscription):

@@ -12,7 +12,7 @@ from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.rows import TableName
 from txstore.server.api.endpoints.transactions import PAST
-from txstore.server.api.fields import Input, Timestamp, doc, matching
+from txstore.server.api.fields import Timestamp, doc, matching
 from txstore.server.api.permissions import TABLE_PERMISSIONS
 
 MAX_WAIT_MS = 20_000
@@ -20,7 +20,7 @@ MAX_WAIT_MS = 20_000
 FeedPosition = Annotated[str, matching("[!-~]([ -~]*[!-~])?", f"a position, {PAST}"), Meta(max_length=50_000)]
 
 
-class ChangesQuery(Input):
+class ChangesQuery(fields.DatabaseQuery):
     after: Annotated[FeedPosition, doc(f"The `position` of a page, or {PAST}. Without it, the feed begins now.")] = ""
     until: Annotated[FeedPosition, doc(f"The page has no later commit than this: {PAST}.")] = ""
     limit: Annotated[int, Meta(ge=1, le=PAGE_CHANGES)] = PAGE_CHANGES
@@ -49,6 +49,6 @@ class ChangesView(StoreView):
 
     @endpoint("changes", "Read one page of a table's changes", errors=(409,))
     def get(self, request: Request, name: TableName, query: ChangesQuery) -> Changes:
-        cluster = store.on_behalf_of(request.user)
+        cluster = store.on_behalf_of(request.user, query.dbname)
         page: Any = page_to_json(cluster.changes(name, query.after, query.until, query.limit, query.wait_ms / 1000))
         return Changes(**page)

@@ -56,11 +56,13 @@ class StatementsView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("run_statements", "Run statements in an open transaction", errors=(409,), examples=examples.STATEMENTS)
-    def post(self, request: Request, id: TransactionId, body: Statements) -> StatementsReply:
+    def post(
+        self, request: Request, id: TransactionId, query: fields.DatabaseQuery, body: Statements
+    ) -> StatementsReply:
         statements = body.checked()
         if any(body.databases()):
             raise BadRequest('A "database" takes part in a one-shot transaction, not in an interactive one.')
-        results = store.on_behalf_of(request.user).attach(id, body.timeout_ms / 1000).submit(statements)
+        results = store.on_behalf_of(request.user, query.dbname).attach(id, body.timeout_ms / 1000).submit(statements)
         return StatementsReply(id, ACTIVE, [result_to_json(result) for result in results])
 
 

@@ -68,10 +68,11 @@ class QueriesView(StoreView):
     required_permissions = {"POST": READ_SOME}
 
     @endpoint("query", "Read one page of a SELECT's result", errors=(409,), examples=examples.QUERIES)
-    def post(self, request: Request, body: Query) -> ResultPage:
-        query = requests.Request([Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of)
-        reply = store.on_behalf_of(request.user).submit(pages.page_request(query, body.page_rows, body.cursor or ""))
-        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(query, reply)
+    def post(self, request: Request, query: fields.DatabaseQuery, body: Query) -> ResultPage:
+        read = requests.Request([Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of)
+        cluster = store.on_behalf_of(request.user, query.dbname)
+        reply = cluster.submit(pages.page_request(read, body.page_rows, body.cursor or ""))
+        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(read, reply)
         return ResultPage(result, fields.timestamp(reply.ts), cursor or None)
 
 
@@ -85,7 +86,7 @@ class Rows(File):
     }
 
 
-class UnloadQuery(Input):
+class UnloadQuery(fields.DatabaseQuery):
     format: Literal[FORMATS] = CSV
     page_rows: Annotated[int, Meta(ge=1, le=PAGE_ROWS)] = PAGE_ROWS
     cursor: Cursor = ""
@@ -93,7 +94,7 @@ class UnloadQuery(Input):
     timeout_ms: fields.TimeoutMs = fields.DEFAULT_TIMEOUT_MS
 
 
-class LoadQuery(Input):
+class LoadQuery(fields.DatabaseQuery):
     timeout_ms: fields.TimeoutMs = 30_000
 
 
@@ -108,7 +109,7 @@ class RowsView(StoreView):
 
     @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
     def get(self, request: Request, name: TableName, query: UnloadQuery) -> Rows:
-        cluster, seconds, file = store.on_behalf_of(request.user), query.timeout_ms / 1000, io.BytesIO()
+        cluster, seconds, file = store.on_behalf_of(request.user, query.dbname), query.timeout_ms / 1000, io.BytesIO()
         described = cluster.query(DESCRIBE, [name], seconds, pages.snapshot_of(query.cursor) or query.as_of or NOW)
         layout = TableLayout(name, described)
         sql, rows = layout.select_sql(query.format), min(query.page_rows, layout.page_rows)
@@ -124,7 +125,7 @@ class RowsView(StoreView):
     @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))
     def post(self, request: Request, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
         records = _records(request.user.pk, FORMAT_OF[body.media_type], body.data)
-        cluster, seconds = store.on_behalf_of(request.user), query.timeout_ms / 1000
+        cluster, seconds = store.on_behalf_of(request.user, query.dbname), query.timeout_ms / 1000
         return Loaded(cluster.load(name, records, batch_rows=0, timeout=seconds, idempotency_key=key))
 
 

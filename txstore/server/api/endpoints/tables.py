@@ -44,12 +44,16 @@ class Tables(Page[Table]):
     links = {"table": "/results/0/name"}
 
 
+class TablesQuery(PageQuery):
+    dbname: fields.DatabaseName = requests.DEFAULT_DATABASE
+
+
 class TablesView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("tables", "List the tables in bytewise order of their names")
-    def get(self, request: Request, query: PageQuery) -> Tables:
-        found = store.on_behalf_of(request.user).tables(query.after, query.limit + 1)
+    def get(self, request: Request, query: TablesQuery) -> Tables:
+        found = store.on_behalf_of(request.user, query.dbname).tables(query.after, query.limit + 1)
         return Tables.of(request.path, query, [Table.of(table) for table in found], lambda table: table.name)
 
 
@@ -57,5 +61,7 @@ class TableView(StoreView):
     required_permissions = TABLE_PERMISSIONS
 
     @endpoint("table", "Show a table's definition")
-    def get(self, request: Request, name: Annotated[fields.Name, Meta(title="table")]) -> Table:
-        return Table.of(store.on_behalf_of(request.user).table(name))
+    def get(
+        self, request: Request, name: Annotated[fields.Name, Meta(title="table")], query: fields.DatabaseQuery
+    ) -> Table:
+        return Table.of(store.on_behalf_of(request.user, query.dbname).table(name))

@@ -197,11 +197,13 @@ class TransactionsView(StoreView):
         errors=(409, 422, 504),
         examples=examples.TRANSACTIONS,
     )
-    def post(self, request: Request, body: Transaction, key: str) -> Reply | Begun:
-        return _begin(request, body, key) if isinstance(body, Begin) else _run(request, body, key)
+    def post(self, request: Request, query: fields.DatabaseQuery, body: Transaction, key: str) -> Reply | Begun:
+        if isinstance(body, Begin) and query.dbname != requests.DEFAULT_DATABASE:
+            raise BadRequest('Give "dbname" to each request that runs statements in the transaction.', sqlstate="3D000")
+        return _begin(request, body, key) if isinstance(body, Begin) else _run(request, body, key, query.dbname)
 
 
-def _run(request: Request, body: OneShot, key: str) -> Reply:
+def _run(request: Request, body: OneShot, key: str, dbname: str) -> Reply:
     """Runs a one-shot transaction. It is read-only if the user may not write."""
     store_request, databases, may_write = body.request(key), body.databases(), request.user.has_perm(WRITE)
     if any(databases) and not request.user.has_perm(READ):  # no privilege covers other databases
@@ -212,9 +214,9 @@ def _run(request: Request, body: OneShot, key: str) -> Reply:
     try:
         if any(databases):
             with in_callers_trace(request.META):
-                branch = transact(request.user, store_request, databases)
+                branch = transact(request.user, store_request, databases, dbname)
             return msgspec.structs.replace(Reply.of(branch.reply), results=branch.in_order())
-        cluster, store_request.conditions = store.on_behalf_of(request.user), conditions_of(body.fence)
+        cluster, store_request.conditions = store.on_behalf_of(request.user, dbname), conditions_of(body.fence)
         return Reply.of(cluster.submit(store_request) if may_write else _read(cluster, store_request))
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":

@@ -13,6 +13,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from txstore.client.bulk.layout import FORMATS
 from txstore.client.loading import BATCH_ROWS
 from txstore.errors import StoreError
+from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
 from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, summary
 
@@ -24,6 +25,7 @@ class Command(BaseCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("table")
         parser.add_argument("file", help="- is the standard input")
+        parser.add_argument("--database", default=DEFAULT_DATABASE, help="(default: %(default)s)")
         parser.add_argument("--format", choices=FORMATS, default="", help="unless the file's name ends with it")
         parser.add_argument("--skip", type=int, default=0, help="leave out this many rows, to continue a load")
         parser.add_argument("--key", type=UUID, help="within an hour, no batch is committed twice under this UUID")
@@ -50,7 +52,8 @@ class Command(BaseCommand):
                 show(rows, source.tell() / size if size else None)
 
             skip, batch_rows = self._committed, options["batch_rows"]
-            store.cluster().load(table, source, options["format"], skip, batch_rows, progress, TIMEOUT_S, key)
+            cluster = store.cluster().in_database(options["database"])
+            cluster.load(table, source, options["format"], skip, batch_rows, progress, TIMEOUT_S, key)
 
     def _advice(self, key: UUID) -> str:
         return f"To continue, run the command again with --skip {self._committed} --key {key}"

@@ -8,6 +8,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.client.bulk.layout import FORMATS
 from txstore.errors import StoreError
+from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
 from txstore.server.management.bulk import INTERRUPTED, TIMEOUT_S, progress_bar, summary
 
@@ -18,18 +19,20 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("pairs", nargs="+", metavar="TABLE FILE", help="the file - is the standard output")
+        parser.add_argument("--database", default=DEFAULT_DATABASE, help="(default: %(default)s)")
         parser.add_argument("--format", choices=FORMATS, default="", help="unless each file's name ends with it")
         parser.add_argument("--as-of", default="", help="a timestamp, a time with its offset, or an age: --as-of=-5m")
         parser.add_argument("--shard", default="", help="only the rows on this shard, such as s1")
 
-    def handle(self, *, pairs: list[str], format: str, as_of: str, shard: str, **_: Any) -> None:
+    def handle(self, *, pairs: list[str], format: str, as_of: str, shard: str, database: str, **_: Any) -> None:
         if len(pairs) % 2:
             raise CommandError("Name a file after each table. Nothing was written.", returncode=2)
         for table, file in zip(pairs[::2], pairs[1::2], strict=True):
             target, start = sys.stdout.buffer if file == "-" else file, time.monotonic()
             try:
                 with progress_bar(table) as show:
-                    rows, as_of = store.cluster().unload(table, target, format, show, TIMEOUT_S, as_of, shard)
+                    cluster = store.cluster().in_database(database)
+                    rows, as_of = cluster.unload(table, target, format, show, TIMEOUT_S, as_of, shard)
             except (StoreError, OSError) as error:
                 raise CommandError(f"{table} was not unloaded: {error}") from error
             except KeyboardInterrupt:

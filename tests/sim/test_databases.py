@@ -1,0 +1,128 @@
+"""No outdated plan misses a new name, and a database comes and goes as a whole (decision 019)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.txn.messages import PREPARE, Outcome
+from nodes.sql import keys
+from nodes.sql.ddl import databases, planner
+from nodes.sql.schema import CATALOG_TABLE, TEXT, Change, Fragment, Lock
+from tests.core.txn.fakes import select
+from tests.core.txn.spilling_shard import TXN, SpillingShard
+from tests.sim.env.timeline import SECOND
+from tests.sim.scripting import SqlTransaction, until
+from tests.sim.simulation import Simulation
+from tests.sim.workloads.operations import Operation, as_received
+from tests.storage.bank import ACCOUNTS
+from txstore.errors import StoreError
+from txstore.protocol.requests import DEFAULT_CONTEXT, StatementContext
+
+TENANT, SHOP = StatementContext(search_path=("tenant", "public")), StatementContext(database="shop")
+TABLE = "CREATE TABLE t (id int PRIMARY KEY, v text, u int UNIQUE)"
+
+
+@pytest.fixture
+def simulation() -> Iterator[Simulation]:
+    found = Simulation(7, "calm")
+    with closing(found.cluster):
+        found.set_up()
+        yield found
+
+
+def send(simulation: Simulation, sql: str, context: StatementContext = DEFAULT_CONTEXT, as_of: int = 0) -> Operation:
+    operation = Operation(len(simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
+    operation.request.statements[0].context = context
+    operation.request.as_of = str(as_of or "")
+    return simulation.send(operation, b"")
+
+
+def run(simulation: Simulation, *arguments: Any) -> Any:
+    """Returns the rows, or the code of the error."""
+    operation = send(simulation, *arguments)
+    until(simulation, lambda: operation.response)
+    response: Any = operation.response
+    return response.info.sqlstate if isinstance(response, StoreError) else as_received(response.results)[0].rows
+
+
+def run_outdated(simulation: Simulation, sql: str, context: StatementContext) -> Any:
+    """The gateway first uses the plan that it has, as it would if its catalog lagged behind."""
+    plans: Any = simulation.cluster.drivers()[0].gateway.statements.plans
+
+    def get_once(key: Any, _: object) -> Any:
+        del plans.get
+        return plans._plans[key][0]
+
+    plans.get = get_once
+    return run(simulation, sql, context)
+
+
+def leftovers(simulation: Simulation) -> list[str]:
+    engine: Any = simulation.cluster.drivers()[-1].gateway.catalog._engine
+    return [each.name for each in engine.tables() if each.name.startswith(("@shop", "@/shop"))]
+
+
+def test_the_shards_refuse_a_plan_whose_table_is_hidden_by_a_new_one(simulation: Simulation) -> None:
+    reads = ["SELECT v FROM t WHERE id = 1", "SELECT v FROM t WHERE u = 1"]
+    writes = ["UPDATE t SET v = v || '!' WHERE id = 1", "UPDATE t SET v = v || '?', u = 1 WHERE id = 1"]
+    insert = "INSERT INTO t VALUES (1, 'a', 1)"
+    assert [run(simulation, sql) for sql in (TABLE, "CREATE SCHEMA tenant")] == [[], []]
+    assert [run(simulation, sql, TENANT) for sql in (insert, *writes, *reads)][-1] == [["a!?"]]
+    assert run(simulation, TABLE, TENANT) == []
+    assert [run_outdated(simulation, sql, TENANT) for sql in (*reads, insert, *writes)] == [[]] * 5
+    assert run(simulation, "SELECT a.v, b.v FROM t AS a, tenant.t AS b") == [["a!?", "a!?"]]
+    run(simulation, "DELETE FROM tenant.t")
+    reply: Any = simulation.operations[-1].response
+    run(simulation, "ALTER TABLE tenant.t RENAME TO old")
+    assert [run(simulation, reads[0], TENANT, as_of) for as_of in (0, reply.commit_ts)] == [[["a!?"]], []]
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_a_new_name_counts_from_its_prepare_on(commits: bool) -> None:
+    shard, new = SpillingShard(), replace(ACCOUNTS, id=9, name="new", version=9)
+    locks = [Lock(9, b"", "X"), Lock(CATALOG_TABLE, keys.encode([TEXT], ["new"]), "X")]
+    shard.step(1, Fragment(0, "", [], [], locks, True, ddl=Change(9, (new,)), spills_ddl=True))
+    shard.step(2, select(1))
+    state = shard.machine.state
+    assert not state.may_have_any(("new",), 99)
+    shard.step(3, finish=PREPARE)
+    assert [state.may_have_any((name,), 99) for name in ("new", "other")] == [True, False]
+    shard.receive(Outcome(TXN, commits, 50 * commits, "c1"))
+    shard.drain()
+    assert [state.may_have_any(("new",), ts) for ts in (49, 50)] == [False, commits]
+
+
+@pytest.mark.parametrize(
+    "sql", ["DROP DATABASE shop", pytest.param("ALTER DATABASE shop RENAME TO old", marks=pytest.mark.long)]
+)
+def test_nothing_is_written_to_a_database_under_its_former_name(simulation: Simulation, sql: str) -> None:
+    run(simulation, "CREATE DATABASE shop")
+    assert [run(simulation, each, SHOP) for each in (TABLE, "UPDATE t SET v = 'a'")] == [[], []]
+    entry: Any = simulation.cluster.drivers()[0].gateway.catalog.table("@/shop")
+    migration = SqlTransaction(simulation, simulation.cluster.drivers()[1])
+    migration.start("CREATE TABLE late ()", context=SHOP)  # this keeps the tables from being purged
+    migration.result()
+    assert run(simulation, sql) == []
+    assert run_outdated(simulation, "UPDATE t SET v = 'a'", SHOP) == "3D000"
+    migration.commit()
+    assert run(simulation, "CREATE DATABASE shop") == []
+    assert run(simulation, TABLE, replace(SHOP, namespace=entry.detail.namespace)) == "3D000"
+    run(simulation, "DROP DATABASE IF EXISTS old")
+    until(simulation, lambda: leftovers(simulation) == ["@/shop"])
+
+
+@pytest.mark.long
+def test_a_copy_whose_node_dies_leaves_nothing(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (databases, planner):
+        monkeypatch.setattr(module, "BATCH_ENTRIES", 1)
+    run(simulation, TABLE)
+    send(simulation, "CREATE DATABASE shop TEMPLATE txstore")
+    until(simulation, lambda: len(leftovers(simulation)) > 3)
+    simulation.cluster.crash(1)
+    simulation.cluster.run(20 * SECOND)
+    until(simulation, lambda: not leftovers(simulation))
