@@ -31,7 +31,7 @@ from nodes.sql import routines
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
 from nodes.sql.ddl.introspection import refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema
+from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, public_schema
 from nodes.sql.schema import (
     DOMAIN,
     EXTENSION,
@@ -178,7 +178,8 @@ class EmbeddedDatabase:
     def _sync_roles(self) -> None:
         self.roles = self.roles.following(self.entries.table(ROLES_ENTRY))
         own = privileges.database_sql(self.roles.effective(self.entries.database.privileges), is_trial=False)
-        script = f"{own}; {self.hand_over_sql(self.public_schema)}"
+        comment = self.public_schema.script.removeprefix(PUBLIC_DROPPED)
+        script = f"{own}; {self.hand_over_sql(self.public_schema)}; {comment}"
         if self._access != (self.roles.version, script):
             self.connection.run(privileges.set_roles_sql(self.roles))
             self.connection.run(script)

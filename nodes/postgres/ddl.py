@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.core.engine import Evaluator
-from nodes.postgres import grants, loader
+from nodes.postgres import grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.bodies import restored_function
 from nodes.postgres.connection import quote_literal
@@ -107,9 +107,16 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         is_one_shot = not self.request.last_version and not self.request.is_restore
         if is_one_shot and any(_creation_in(each).needs_transaction for each in self.request.statements):
             return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
+        if (
+            len(self.request.statements) > 1
+            and is_one_shot
+            and any(map(public_schema.action_of, self.request.statements))
+        ):
+            return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
         identifiers = identifiers_of(self.request)
         refuse_other_sessions(database.entries.mentioned(identifiers), self.request.context)
         identifiers |= grants.unnamed_objects(self.request.statements, database.entries)
+        identifiers |= public_schema.unnamed_objects(self.request.statements, database.entries)
         for name in identifiers & {"txstore_loaded", "txstore_databases"}:
             raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
         if not any(map(is_truncate, self.request.statements)):
@@ -175,6 +182,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 each.is_populated |= creation.fills
                 fill = fill_of(database, creation, each) if creation.fills and not self.request.is_restore else None
         built_in = grants.changed_built_ins(database, self.request.statements)
+        built_in += public_schema.changed_entry(database, dry_run)
         plan = plan_change(self.request, database.entries, dry_run, database, built_in)
         plan.fill = fill
         return plan
@@ -187,6 +195,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         ]
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
         before, shard_by = _describe(database, existing, ids), dict[str, tuple[str, ...]]()
+        if prelude := public_schema.prelude_sql(database, self.request.statements, names):
+            database.connection.run(prelude)
         is_restore = self.request.is_restore
         if is_restore or not self.request.context.checks_bodies:
             database.connection.run("SET LOCAL check_function_bodies = off")

@@ -17,7 +17,7 @@ import xxhash
 
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES, is_overflow, overflow
-from nodes.postgres import effects, loader
+from nodes.postgres import effects, loader, public_schema
 from nodes.postgres.connection import CHUNK_ROWS, Cells, PostgresLost, Result, quote_literal, result_too_large, size_of
 from nodes.postgres.context import enter, enter_sql, leave, leave_sql
 from nodes.postgres.creation import refuse_other_sessions
@@ -353,6 +353,7 @@ class Evaluation:
         script += ["CALL txstore_show_temporary()"] if plan.reads_catalogs and not plan.sequences else []
         if plan.context.temp_schema and self._database.entries.has_code:
             script += [f"CALL txstore_search_temp_schema({quote_literal(plan.context.temp_schema)})"]
+        script += [] if plan.tables else [public_schema.hiding_sql(self._database)]
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
         script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]

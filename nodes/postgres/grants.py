@@ -17,7 +17,7 @@ from nodes.sql.databases import all_databases, require_database
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.privileges import with_owner
+from nodes.sql.privileges import PUBLIC_DROPPED, with_owner
 from nodes.sql.schema import TableDef, quote
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.classifier import changes_privileges
@@ -27,8 +27,6 @@ from txstore.protocol.roles import ADMIN, Privileges
 _WITHOUT_ENTRIES = (["language"], ["parameter"], ["tablespace"], ["large", "object"], ["foreign"])
 _AFTER_A_TABLE = (["to"], ["from"], [","], ["."])
 _PUBLIC_ID = 2200
-_PUBLIC_IS_INTACT = f"""SELECT pg_catalog.obj_description(oid, 'pg_namespace') = 'standard public schema'
-FROM pg_namespace WHERE oid = '{_PUBLIC_ID}' AND nspname = 'public'"""
 _BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
 
 
@@ -90,12 +88,12 @@ def _read(database: EmbeddedDatabase, id: int, kind: str) -> Privileges:
 
 def changed_built_ins(database: EmbeddedDatabase, statements: Sequence[str]) -> list[TableDef]:
     """Returns the new entries of the schema public and of databases, after the dry run. Raises NotSupported."""
-    may_change_public = any("schema" in sql.lower() or "owned" in sql.lower() for sql in statements)
-    if may_change_public and database.connection.rows(_PUBLIC_IS_INTACT) != [["t"]]:
-        raise NotSupported("dropping or renaming the schema public, or a comment on it: drop its objects")
     if not (changes := list(filter(None, map(_lexemes, statements)))):
         return []
-    found = [(database.public_schema, _read(database, _PUBLIC_ID, "schema"))]
+    has_public = bool(database.connection.rows(f"SELECT 1 FROM pg_namespace WHERE oid = '{_PUBLIC_ID}'"))
+    if not has_public and database.public_schema.script != PUBLIC_DROPPED:
+        raise NotSupported("DROP OWNED by the owner of the schema public: drop that schema first")
+    found = [(database.public_schema, _read(database, _PUBLIC_ID, "schema"))] if has_public else []
     for entry in all_databases(database.entries.by_name.values()):
         new = database.roles.effective(entry.privileges)
         if entry.name == database.entries.database.name:

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from nodes.sql.schema import BIGINT, SCHEMA, TABLE, ColumnDef, RolesDef, TableDef
 from txstore.errors import BadRequest
+from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
 from txstore.protocol.roles import (
     ADMIN,
@@ -31,11 +32,12 @@ from txstore.protocol.roles import (
 ROLES_ENTRY = "txstore_system_roles"
 FIRST_UNPINNED_ID = 12_000  # PUBLIC and PostgreSQL's predefined roles have lower ids
 PUBLIC_SCHEMA = "public."
+PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/public_schema.py)
 
 _PUBLIC_ACL = (Grant(DATABASE_OWNER, DATABASE_OWNER, "USAGE,CREATE"), Grant(PUBLIC, DATABASE_OWNER, "USAGE"))
 _PUBLIC = TableDef(
     0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=SCHEMA, short_name="public", sql_name="public",
-    script="CREATE SCHEMA IF NOT EXISTS public", privileges=Privileges(DATABASE_OWNER, _PUBLIC_ACL),
+    script="COMMENT ON SCHEMA public IS 'standard public schema'", privileges=Privileges(DATABASE_OWNER, _PUBLIC_ACL),
 )  # fmt: skip
 
 
@@ -101,7 +103,7 @@ class Roles:
 
 
 def public_schema(lookup: Callable[[str], TableDef | None], namespace: str) -> TableDef:
-    """It has the id 0 until its owner or its privileges change."""
+    """It has the id 0 until it is changed."""
     return lookup(namespace + PUBLIC_SCHEMA) or replace(_PUBLIC, name=namespace + PUBLIC_SCHEMA)
 
 
@@ -126,7 +128,8 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
             found[old.name] = replace(old, privileges=privileges)
     for each in today:
         if each.name == ROLES_ENTRY or (each.kind == SCHEMA and each.local_name == PUBLIC_SCHEMA and not is_for_tools):
-            found[each.name] = each
+            then = public_schema(found.get, namespace_of(each.name)) if each.kind == SCHEMA else each
+            found[each.name] = each if then.script == each.script else replace(each, script=then.script)
     return list(found.values())
 
 

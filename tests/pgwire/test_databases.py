@@ -38,6 +38,24 @@ SELECT set_config('search_path', 'a b', false) -- fails
 RESET search_path
 DROP SCHEMA a, "B-1", missing CASCADE; DROP TABLE items
 """
+PUBLIC = """
+LISTEN news
+CREATE TABLE up (id serial PRIMARY KEY); CREATE SCHEMA s; CREATE TABLE s.down (id int REFERENCES up)
+CREATE VIEW s.v AS TABLE up
+DROP SCHEMA public -- fails
+BEGIN; DROP SCHEMA public CASCADE; ROLLBACK; TABLE up
+DROP SCHEMA public CASCADE
+SELECT current_schema, to_regnamespace('public'), to_regclass('s.v')
+INSERT INTO s.down VALUES (1); NOTIFY news
+CREATE TABLE up () -- fails
+CREATE TABLE up (txstore_id int) -- fails
+DROP SCHEMA public -- fails
+CREATE SCHEMA public; CREATE TABLE up (id int)
+SELECT nspacl, obj_description(oid) FROM pg_namespace WHERE nspname = 'public'
+DROP SCHEMA s, public CASCADE; CREATE SCHEMA public AUTHORIZATION pg_database_owner
+COMMENT ON SCHEMA public IS 'standard public schema'; GRANT USAGE ON SCHEMA public TO PUBLIC
+SELECT nspacl, obj_description(oid), to_regclass('up') FROM pg_namespace WHERE nspname = 'public'
+"""
 COMMANDS = """
 CREATE DATABASE one ENCODING 'UTF8' TEMPLATE template0 LOCALE 'C'
 CREATE DATABASE one -- fails
@@ -59,7 +77,9 @@ CREATE TABLE "@postgres#0/t" () -- refused
 """
 
 
-@pytest.mark.parametrize("script", [PATHS, COMMANDS], ids=["paths", "commands"])
+@pytest.mark.parametrize(
+    "script", [PATHS, COMMANDS, pytest.param(PUBLIC, marks=pytest.mark.long)], ids=["paths", "commands", "public"]
+)
 def test_sessions_answer_as_in_postgresql(server: SqlServer, database: str, script: str) -> None:
     assert not (found := differences(server, database, script)), found
 

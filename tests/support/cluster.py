@@ -32,6 +32,7 @@ from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.credentials import APPLICATION
+from txstore.protocol.namespaces import BUILT_IN
 from txstore.protocol.roles import SET_ROLES, system_statement
 from txstore.server.config.authority import Subject
 from txstore.server.config.data_dir import DataDir, Topology
@@ -398,7 +399,9 @@ def running_cluster(
 
 
 def drop_everything(client: Cluster) -> None:
-    """Drops all tables, views, types, sequences and schemas."""
+    """Drops all tables, views, types, sequences, schemas and databases."""
+    for name in [each.name for each in client.databases() if each.name not in BUILT_IN]:
+        client.execute(f'DROP DATABASE "{name}"')
     if drops := [(sql, []) for (sql,) in client.execute(_DROP_STATEMENTS).rows]:
         client.execute_many(drops)
 

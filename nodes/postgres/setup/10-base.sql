@@ -633,7 +633,7 @@ ELSIF kind = 'view' THEN RETURN (
     FROM pg_class WHERE oid = id);
 ELSIF kind IN ('type', 'domain') THEN RETURN (
     SELECT json_build_object('sql_name', id::regtype, 'needs', txstore_needs(id),
-        'refused', CASE WHEN typtype <> 'c' AND typnamespace = 'public'::regnamespace
+        'refused', CASE WHEN typtype <> 'c' AND typnamespace = to_regnamespace('public')
             AND EXISTS (SELECT FROM pg_proc WHERE proname = typname AND pronargs = 1 AND oid < 16384)  -- calls would become casts
             THEN 'an enum or a domain with the name of a built-in function'
             WHEN EXISTS (SELECT FROM pg_constraint WHERE contypid = id AND NOT convalidated)

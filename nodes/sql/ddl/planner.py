@@ -28,6 +28,7 @@ from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.plan import IndexedTable
+from nodes.sql.privileges import PUBLIC_DROPPED
 from nodes.sql.schema import (
     CATALOG_TABLE,
     DATABASE,
@@ -240,6 +241,8 @@ def plan_change(
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
     commit = commit_of(request, entries, [*put.values(), *others, *built_in], dropped + abandoned)
+    if any(each.script == PUBLIC_DROPPED for each in built_in):
+        _lock_namespace(commit, entries.namespace)
     narrowed_sequences = [
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]
@@ -265,7 +268,7 @@ def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlP
     contents = [each for each in entries.by_name.values() if namespace_of(each.name) == namespace]
     contents.sort(key=lambda each: not each.job_id)  # the clean-up of a staged entry would need its table
     if has_more := len(contents) > BATCH_ENTRIES:
-        commit = commit_of(request, entries, [replace(marker, script="")], contents[:BATCH_ENTRIES])
+        commit = commit_of(request, entries, [replace(marker, script="-- purging")], contents[:BATCH_ENTRIES])
     else:
         markers = [entries.by_name[marker_name(namespace, at)] for at in range(database_def(marker).renames + 1)]
         commit = commit_of(request, entries, [], contents + markers)

@@ -28,6 +28,7 @@ from txstore.server import store
 from txstore.server.backups import archiver, dump, schema, targets, transactions
 from txstore.server.backups.archive import HEAD, ID, Archive, BackupError, Head, Timeline
 from txstore.server.backups.archiver import LogWriter
+from txstore.server.backups.databases import by_database
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.restore import IncompleteRestore
 from txstore.server.backups.targets import Target
@@ -145,7 +146,8 @@ def run(cluster: Cluster, *statements: str) -> Any:
 
 def schema_of(cluster: Cluster) -> list[Any]:
     found = schema.user_definitions(cluster.definitions())
-    return sorted((each.name, each.kind, each.script, each.shard_by) for each in found)
+    own = by_database(found)[cluster.database].objects
+    return sorted((each.name, each.kind, each.script, each.shard_by) for each in own)
 
 
 def rows_of(cluster: Cluster, table: str, ts: int | str = "") -> list[str]:
@@ -231,6 +233,31 @@ def test_rows_that_not_valid_has_spared_are_restored(source: Cluster, archive: A
     drop_everything(source)
     restore_from(source, archive)
     assert state_of(source) == before
+
+
+@pytest.mark.long
+def test_all_databases_are_restored_or_one_that_was_dropped(
+    source: Cluster, archive: Archive, command: Callable[..., str]
+) -> None:
+    table, insert = "CREATE TABLE s.t (id serial PRIMARY KEY, v text UNIQUE)", "INSERT INTO s.t (v) VALUES"
+    run(source, "CREATE DATABASE shop", "ALTER DATABASE shop SET search_path = s, 'A'")
+    run(source.in_database("shop"), "CREATE SCHEMA s", table, f"{insert} ('a')", "GRANT SELECT ON s.t TO PUBLIC")
+    _, log = start_log(source, archive)
+    run(source, "CREATE DATABASE gone TEMPLATE shop", "ALTER DATABASE shop RENAME TO sold")
+    sold, gone = source.in_database("sold"), source.in_database("gone")
+    run(gone, f"{insert} ('b')", "DROP SCHEMA public")
+    before = state_of(sold), state_of(gone)
+    drop = run(source, "DROP DATABASE gone")
+    log.extend()
+    assert "the database @gone#" in command(source, "--list", "--time", str(drop.commit_ts))
+    drop_everything(source)
+    restore_from(source, archive, Target(drop.commit_ts))
+    assert (source.databases("gone"), source.databases("sold")[0].settings) == ([], {"search_path": 's, "A"'})
+    assert list(sold.query("SELECT has_table_privilege('public', 's.t', 'SELECT')")) == [[True]]
+    command(source, "--before", drop.id, "--database", "gone", "--as", "back")
+    assert (state_of(sold), state_of(source.in_database("back"))) == before
+    command(source, "--database", "sold", "--table", "s.t", "--as", "again")
+    assert sold.execute("INSERT INTO s.again (v) VALUES ('c') RETURNING id").rows[0][0] > 1
 
 
 def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(

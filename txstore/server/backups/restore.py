@@ -5,18 +5,26 @@ Every write can be repeated if a node dies.
 *Invariant*: nothing is written if the cluster has one of the names to restore. Only system tables are replaced.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 from uuid import uuid4
+
+from msgspec.structs import replace
+from psycopg.sql import Identifier
 
 from txstore.client import Cluster, Transaction
 from txstore.client.bulk.layout import DESCRIBE, TableLayout
 from txstore.client.loading import BATCH_ROWS, Progress, batches
 from txstore.errors import StoreError, TooLarge
-from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, SchemaObject, Statement
+from txstore.protocol.namespaces import BUILT_IN, namespace_of
+from txstore.protocol.requests import DEFAULT_DATABASE, MAX_TIMEOUT_MS, Request, SchemaObject, Statement
 from txstore.server.backups import dump, renaming, schema
 from txstore.server.backups.archive import BackupError
+from txstore.server.backups.databases import Database, by_database
 from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
+from txstore.server.backups.schema import PUBLIC_SCHEMA
 from txstore.server.backups.snapshot import Snapshot
 
 DUPLICATE_TABLE = "42P07"
@@ -33,32 +41,108 @@ class Restored(NamedTuple):
 
 
 def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str = "", new_name: str = "") -> Restored:
-    """Restores all, or else the `table` that the snapshot was made for. Raises BackupError or StoreError."""
+    """Restores all, or else under a `new_name` the `table` or the database that the snapshot was made for. Raises
+    BackupError or StoreError."""
+    present = by_database(cluster.definitions(TIMEOUT_S))
+    saved = [each for each in by_database(snapshot.definitions).values() if each.entry or each.objects]
     if table:
-        own, shared = renaming.rename(snapshot.definitions, table, new_name)
-    else:
-        own = [each for each in snapshot.definitions if not schema.is_system(each)]
-        shared = list(filter(schema.is_system, snapshot.definitions))
-    present = {each.name: each for each in cluster.definitions(TIMEOUT_S)}
-    conflicts = [present[each.name] for each in own if each.name in present]
-    if shared and not table:  # a cluster that is in use must not lose its users
-        conflicts += [each for name, each in present.items() if not name.startswith(schema.RESERVED_PREFIX)]
-    if conflicts:
-        advice = "choose another name" if table else "restore into an empty one, or one table with --table and --as"
-        raise BackupError(f"the cluster already has the {conflicts[0].kind} {conflicts[0].name}: {advice}")
-    try:
-        restored = _fill(cluster, snapshot, own + [each for each in shared if each.name not in present], jobs)
-        if not table:
-            _replace_system_rows(cluster, snapshot, shared)
-            _change_schema(cluster, schema.privileges(own))
-    except (BackupError, StoreError, OSError) as error:
-        advice = f"drop the table {new_name}, and begin again" if table else "begin again with an empty cluster"
-        raise IncompleteRestore(f"{error}. The restore is incomplete: {advice}") from error
+        return _restore_table(cluster, snapshot, jobs, _renamed_table(saved[0], present, table, new_name), new_name)
+    if new_name:
+        return _restore_database(cluster, snapshot, jobs, saved[0]._replace(name=new_name), present)
+    system = list(filter(schema.is_system, snapshot.definitions))
+    _refuse_conflicts(saved, present, has_users=bool(system))
+    with _incomplete("begin again with an empty cluster"):
+        existing = {each.name for each in present[DEFAULT_DATABASE].objects}
+        _change_schema(cluster, schema.pre_data([each for each in system if each.name not in existing]))
+        _change_schema(cluster, schema.post_data([each for each in system if each.name not in existing]))
+        ids = {each.id for each in system}
+        saved = [each._replace(objects=[it for it in each.objects if it.id not in ids]) for each in saved]
+        parts = [_create_and_fill(cluster, snapshot, jobs, each) for each in saved]
+        _replace_system_rows(cluster, snapshot, system)
+        for each in saved:
+            _finish(cluster, each)
+            _grant(cluster, each)
+    return Restored(sum(each.tables for each in parts), sum(each.rows for each in parts))
+
+
+def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_users: bool) -> None:
+    """A cluster that is in use must not lose its users."""
+    names = {each.name: {it.name for it in each.objects if not schema.is_system(it)} for each in saved}
+    advice = "restore into an empty one, or one table with --table and --as"
+    for name, _, objects in present.values():
+        if name not in BUILT_IN and (has_users or name in names):
+            raise BackupError(f"the cluster already has the database {name}: {advice}")
+        for each in objects:
+            is_used = has_users and not each.name.startswith(schema.RESERVED_PREFIX)
+            if (is_used or each.name in names.get(name, ())) and each.name != PUBLIC_SCHEMA:
+                raise BackupError(f"the cluster already has the {each.kind} {each.name}: {advice}")
+
+
+def _renamed_table(saved: Database, present: dict[str, Database], table: str, new_name: str) -> Database:
+    """Returns the objects that the cluster lacks."""
+    if saved.name not in present:
+        raise BackupError(f"the cluster has no database {saved.name}: create it, or restore all of it")
+    own, shared = renaming.rename(saved.objects, table, new_name)
+    existing = {each.name: each for each in present[saved.name].objects}
+    for each in [existing[each.name] for each in own if each.name in existing]:
+        raise BackupError(f"the cluster already has the {each.kind} {each.name}: choose another name")
+    return saved._replace(objects=own + [each for each in shared if each.name not in existing])
+
+
+def _restore_table(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, name: str) -> Restored:
+    with _incomplete(f"drop the table {name}, and begin again"):
+        return _fill(cluster.in_database(saved.name), snapshot, saved.objects, jobs)
+
+
+def _restore_database(
+    cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, present: dict[str, Database]
+) -> Restored:
+    """The cluster may have other users than the backup. So it gets no owners and privileges, and is closed instead."""
+    if saved.name in present:
+        raise BackupError(f"the cluster already has the database {saved.name}: choose another name")
+    with _incomplete(f"drop the database {saved.name}, and begin again"):
+        revoke = f"REVOKE ALL ON DATABASE {Identifier(saved.name).as_string()} FROM PUBLIC"
+        restored = _create_and_fill(cluster, snapshot, jobs, saved, [revoke])
+        _finish(cluster, saved)
     return restored
 
 
+@contextmanager
+def _incomplete(advice: str) -> Iterator[None]:
+    try:
+        yield
+    except (BackupError, StoreError, OSError) as error:
+        raise IncompleteRestore(f"{error}. The restore is incomplete: {advice}") from error
+
+
+def _create_and_fill(
+    cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, *between: list[str]
+) -> Restored:
+    _change_schema(cluster, [*saved.requests[:1], *between])
+    objects = [each for each in saved.objects if each.name != PUBLIC_SCHEMA]
+    return _fill(cluster.in_database(saved.name), snapshot, objects, jobs)
+
+
+def _finish(cluster: Cluster, saved: Database) -> None:
+    """These statements may drop the schema public, or close the database."""
+    _change_schema(cluster.in_database(saved.name), [[it.script] for it in saved.objects if it.name == PUBLIC_SCHEMA])
+    _change_schema(cluster, saved.requests[1:])
+
+
+def _grant(cluster: Cluster, saved: Database) -> None:
+    namespace = _namespace(cluster.in_database(saved.name))
+    objects = [replace(each, name=namespace + each.name) for each in saved.objects]
+    _change_schema(cluster, schema.privileges([*objects, *filter(None, [saved.entry])]))
+
+
+def _namespace(cluster: Cluster) -> str:
+    if not (found := cluster.databases(cluster.database, TIMEOUT_S)):
+        raise BackupError(f"the database {cluster.database} was dropped meanwhile")
+    return found[0].namespace
+
+
 def _fill(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject], jobs: ParallelJobs) -> Restored:
-    tables = [each for each in objects if each.kind == schema.TABLE and not schema.is_system(each)]
+    tables = [each for each in objects if each.kind == schema.TABLE]
     jobs.show("creating the schema", 0)
     _change_schema(cluster, schema.pre_data(objects))
     rows = sum(jobs.run("loading", partial(_load, cluster, snapshot), tables))
@@ -102,7 +186,8 @@ def _set_sequences(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObj
 
 
 def _compare(cluster: Cluster, snapshot: Snapshot, tables: list[SchemaObject], jobs: ParallelJobs) -> None:
-    restored = {each.object.name: each for each in dump.read_definitions(cluster, 0, 0)[1]}
+    namespace, definitions = _namespace(cluster), dump.read_definitions(cluster, 0, 0)[1]
+    restored = {each.object.local_name: each for each in definitions if namespace_of(each.object.name) == namespace}
 
     def compare(table: SchemaObject, progress: Progress) -> None:
         if table.name not in restored or not snapshot.matches(table.id, cluster, restored[table.name], progress):

@@ -16,6 +16,7 @@ from txstore.server.backups.archive import BackupError
 RESERVED_PREFIX, STAGED_PREFIX = "txstore_", "#"
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
 TRIGGER = "trigger"
+PUBLIC_SCHEMA = "public."
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
 _INTERNAL_TABLES = (
     *COORDINATION_TABLES,
@@ -101,7 +102,7 @@ def post_data(definitions: list[SchemaObject]) -> Requests:
 
 def privileges(definitions: list[SchemaObject]) -> Requests:
     """They name roles by their ids, so they fit only the users of the same backup."""
-    granted = [each for each in definitions if each.privileges != NO_GRANTS]
+    granted = [each for each in definitions if each.privileges != NO_GRANTS or each.local_name == PUBLIC_SCHEMA]
     return [[system_statement(SET_PRIVILEGES, {each.name: each.privileges})] for each in granted]
 
 

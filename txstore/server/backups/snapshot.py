@@ -22,6 +22,7 @@ from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError, Inventory, Segment
+from txstore.server.backups.databases import selected_ids
 from txstore.server.backups.jobs import ParallelJobs
 
 _CREATE = """
@@ -50,21 +51,23 @@ class Snapshot(Protocol):
 
 
 @contextmanager
-def replay(inventory: Inventory, ts: int, jobs: ParallelJobs, table: str = "") -> Iterator[Snapshot]:
-    """With a `table`, the snapshot has only that, and what it needs. Raises BackupError or OSError."""
+def replay(
+    inventory: Inventory, ts: int, jobs: ParallelJobs, table: str = "", database: str = ""
+) -> Iterator[Snapshot]:
+    """With a `table` or a `database`, the snapshot has only that, and what it needs. Raises BackupError or OSError."""
     with tempfile.TemporaryDirectory(prefix="txstore-restore-") as folder:
         path = Path(folder, "rows.db")
         try:
             with closing(sqlite3.connect(path)) as db, db:
                 db.executescript(_CREATE)
-                catalog = _replay(db, inventory, ts, jobs, table)
+                catalog = _replay(db, inventory, ts, jobs, table, database)
         except sqlite3.Error as error:
             raise BackupError(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
         yield ReplayedSnapshot(ts, catalog, path)
 
 
 def _replay(
-    db: sqlite3.Connection, inventory: Inventory, ts: int, jobs: ParallelJobs, table: str
+    db: sqlite3.Connection, inventory: Inventory, ts: int, jobs: ParallelJobs, table: str, database: str
 ) -> dict[int, DefinitionVersion]:
     def put(rows: list[RowVersion]) -> None:
         db.executemany(_PUT, ((row.table, row.key, row.ts, _encoded(row)) for row in rows if row.ts <= ts))
@@ -77,8 +80,8 @@ def _replay(
         put(segment.rows)
     catalog = schema.catalog_after({}, versions)
     objects = schema.user_definitions([each.object for each in catalog.values() if not each.is_staged])
-    ids = {each.id for each in (schema.of_table(objects, table) if table else objects)}
-    needed = [file for file, tables in row_files.items() if not table or ids.intersection(tables)]
+    ids = selected_ids(objects, database, table)
+    needed = [file for file, tables in row_files.items() if not (table or database) or ids.intersection(tables)]
     for rows in inventory.timeline.read_all(needed, list[RowVersion]):
         put([row for row in rows if row.table in ids])
     return {id: catalog[id] for id in sorted(ids)}

@@ -9,6 +9,7 @@ from pathlib import Path
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
+from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
 from txstore.server.backups import dump, envelope, legacy, schema, transactions
 from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupError, Inventory, Segment, Span
 from txstore.server.backups.jobs import ParallelJobs
@@ -26,6 +27,7 @@ class Target:
     before: str = ""
     table: str = ""
     cluster: str = ""
+    database: str = ""
 
 
 class TargetFinder:
@@ -54,7 +56,11 @@ class TargetFinder:
         running one only if it `prefers_running`."""
         target, found = self._target, self._inventories()
         is_newest = not (target.ts or target.before)
-        old = legacy.find_backups(Path(self._archive.location)) if is_newest and not target.cluster else []
+        old = (
+            legacy.find_backups(Path(self._archive.location))
+            if is_newest and not (target.cluster or target.database)
+            else []
+        )
         if not found and not old:
             raise BackupError(f"{self._archive.location} has no backup{'' if target == Target() else ' that fits'}")
         points = [(each, ts) for each in found if (ts := self._timestamp(each)) or not target.before]
@@ -67,7 +73,7 @@ class TargetFinder:
         inventory, ts = points[0]
         if is_newest:
             _check_end(inventory)
-        return str(inventory.timeline), replay(self._wait_for(inventory, ts), ts, jobs, target.table)
+        return str(inventory.timeline), replay(self._wait_for(inventory, ts), ts, jobs, target.table, target.database)
 
     def _timestamp(self, inventory: Inventory) -> int:
         """Returns 0 if the transaction is not one of that cluster."""
@@ -132,7 +138,8 @@ def _is_unused(inventory: Inventory) -> bool:
     """Returns whether the cluster has never had an object of a user. The counts show that without a full backup too."""
     files = [*(Span(0, ts).file for ts in inventory.full_backups[::-1]), *(each.file for each in inventory.log)]
     names = (name for part in inventory.timeline.read_all(files, Segment) for name in _names_in(part))
-    return all(name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX)) for name in names)
+    own = {DATABASE_PREFIX + name for name in BUILT_IN}
+    return all(name in own or name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX)) for name in names)
 
 
 def _names_in(segment: Segment) -> set[str]:

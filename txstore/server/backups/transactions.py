@@ -13,6 +13,7 @@ from typing import NamedTuple
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
+from txstore.protocol.namespaces import local_name
 from txstore.server.backups import schema
 from txstore.server.backups.archive import Inventory, Segment, Span
 
@@ -92,10 +93,14 @@ def largest_commits(inventory: Inventory, span: Span, table: str, limit: int) ->
 
 def _commits(segment: Segment, table: str) -> Iterator[Commit]:
     def is_shown(name: str) -> bool:
-        return name == table if table else not name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX))
+        is_own = name.startswith((schema.RESERVED_PREFIX, schema.STAGED_PREFIX))
+        return local_name(name) == table if table else not is_own
 
     defined: dict[int, dict[str, set[bool]]] = {}
     for each in segment.definitions:
+        is_marker = each.object.kind == "database" and each.is_staged and not each.is_dropped
+        if is_marker and not table and not each.object.script:
+            defined.setdefault(each.ts, {})[f"the database {each.object.namespace}"] = {True}
         if each.object.kind == schema.TABLE and is_shown(each.object.name):
             defined.setdefault(each.ts, {}).setdefault(each.object.name, set()).add(each.is_dropped)
     for ts in defined.keys() | segment.counts.keys():

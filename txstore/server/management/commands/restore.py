@@ -28,7 +28,7 @@ MAX_TIMESTAMP_DIGITS = 18
 
 
 class Command(BaseCommand):
-    help = "Restore the whole store into an empty cluster, or one table under a new name, and compare all rows."
+    help = "Restore the whole store into an empty cluster, or one database or table, and compare all rows."
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -37,7 +37,8 @@ class Command(BaseCommand):
         point.add_argument("--time", type=_timestamp, default=0, help="such as 2026-11-27T18:00:00Z (default: the end)")
         point.add_argument("--before", type=_transaction, metavar="ID", help="stop just before this transaction")
         parser.add_argument("--table", default="", help="only this table, by the name that it had then")
-        parser.add_argument("--as", dest="new_name", default="", help="the name of the restored table")
+        parser.add_argument("--database", default="", help="only this database, or the table in it")
+        parser.add_argument("--as", dest="new_name", default="", help="the name of the restored table or database")
         parser.add_argument("--cluster", default="", metavar="ID", help="choose among several clusters in the archive")
         mode.add_argument("--drill", action="store_true", help="restore into a temporary cluster instead")
         mode.add_argument("--list", action="store_true", help="show the ranges, and the largest transactions")
@@ -75,20 +76,23 @@ class Command(BaseCommand):
 
 def _target(new_name: str, options: dict[str, Any]) -> Target:
     ts, before, table = options["time"], options["before"] or "", options["table"]
-    if options["list"] and (before or new_name):
-        raise CommandError("--list takes neither --before nor --as. Nothing was done.", returncode=2)
-    if not options["list"] and (bool(table) != bool(new_name) or options["since"]):
+    if options["list"] and (before or new_name or options["database"]):
         raise CommandError(
-            "--table and --as need each other, and --since needs --list. Nothing was done.", returncode=2
+            "--list takes neither --before nor --as, and lists all databases. Nothing was done.", returncode=2
+        )
+    if not options["list"] and (bool(table or options["database"]) != bool(new_name) or options["since"]):
+        raise CommandError(
+            "--table and --as need each other, as do --database and --as, and --since needs --list. Nothing was done.",
+            returncode=2,
         )
     if before.isdecimal():
         ts, before = max(1, int(before) - 1), ""
-    return Target(ts, before, table, options["cluster"])
+    return Target(ts, before, table, options["cluster"], options["database"])
 
 
 def _restore(finder: TargetFinder, jobs: ParallelJobs, table: str, new_name: str, is_drill: bool) -> str:
     start = time.monotonic()
-    source, opening = finder.open(jobs, prefers_running=is_drill or bool(table))
+    source, opening = finder.open(jobs, prefers_running=is_drill or bool(new_name))
     with opening as snapshot, _temporary_client(jobs) if is_drill else nullcontext(store.cluster()) as cluster:
         done = restore(cluster, snapshot, jobs, table, new_name)
     what = f"{table} as {new_name}" if table else f"{done.tables} tables"
