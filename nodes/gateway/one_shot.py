@@ -42,6 +42,8 @@ from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import LATEST
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
+from nodes.gateway.execution.blocks import run_block
+from nodes.gateway.execution.code import with_notices
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
 from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
@@ -53,7 +55,7 @@ from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plan import BLOCK, BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import Fragment
 from txstore.errors import (
@@ -344,11 +346,23 @@ class OneShotRequest:
             self.locking = access
             execution = Executor(self._gateway, access, self.user, self._deadline)
             on_planned = partial(self._on_planned, access.session.txn)
-            results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
+            is_block = self.bounds[0].kind == BLOCK and len(self.bounds) == 1
+            ddl = TransactionalDdl(self._gateway, access, self.user) if is_block else None
+            if ddl is None:
+                results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
+            else:
+                results = await run_block(ddl, self.request.statements[0], now_us, self._deadline, on_planned)
             await execution.check(self.request.conditions, now_us)
+            if ddl is not None:
+                await ddl.before_commit(self._deadline)
+            if access.notices:
+                results[-1] = with_notices(results[-1], access.notices)
             self._results = results
 
-        return await self._attempt({}, work)
+        outcome = await self._attempt({}, work)
+        if isinstance(outcome, Committed) and self.locking is not None and self.locking.catalog is not None:
+            await wait_for_catalog(self._gateway, self._deadline)
+        return outcome
 
     async def _try_single_round(self) -> AttemptOutcome | None:
         """Returns None if nothing has happened, and the request needs steps. So does every retry, which is known by its

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from nodes.postgres import effects, permission_checks
+from nodes.postgres.bodies import adapted_block
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql
 from nodes.postgres.creation import read_creation, refuse_other_sessions, with_temp_schema
@@ -23,7 +24,7 @@ from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, uses
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
-from nodes.sql.plan import GatherPlan, InsertPlan, Plan, SearchPlan
+from nodes.sql.plan import BLOCK, CALL, GatherPlan, InsertPlan, Plan, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Untranslatable
 from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
@@ -56,6 +57,12 @@ _SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin",
 _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 _AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
+_ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
+_CODE_KINDS = {"DOSTMT": BLOCK, "CALLSTMT": CALL}
+# DO and CALL keep their texts in a form that tree.py cannot parse.
+_RAW_NODES = re.compile(
+    r"\A(\(\{QUERY[^{]*\{(?:DO|CALL)STMT)\s.*?(?<!\\)[)}](\}\s:resultRelation\s|\s:funcexpr\s)", re.S
+)
 _EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
 _WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # so begin the types' names
 # Lists the columns of each index, and whether it may refuse a value for another reason than its length.
@@ -98,8 +105,10 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
     plan.is_explained = stmt.is_explained
     plan.explain_format = text.explain_format(sql) if stmt.is_explained else "text"
-    if _runs_code(database, query):
-        raise NotSupported("running a function or a trigger of your own")
+    if stmt.is_explained and plan.kind != "select" and text.asks_to_analyze(sql):
+        raise NotSupported(_ANALYZED_WRITE)
+    if plan.kind in (BLOCK, CALL) or _runs_code(database, query):
+        return _plan_code(database, plan, stmt.sql, query)
     permission_checks.check(database, plan, query, loaded, lambda: _generic_plan(database, stmt.sql, loaded))
     if plan.denial is not None:
         return plan
@@ -113,7 +122,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         plan.entries += [(each.name, each.id, each.version) for each in auxiliary]
     if stmt.is_explained:
         if plan.changed and text.asks_to_analyze(sql):
-            raise NotSupported("EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE")
+            raise NotSupported(_ANALYZED_WRITE)
         plan.changed = []
     elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, loaded):
         with suppress(Untranslatable):
@@ -125,8 +134,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
 
 def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str]) -> None:
     plan.absent = entries.absent_names(identifiers)
-    if entries.database.id:
-        plan.database = [(entries.database.name, entries.database.id, entries.database.version)]
+    plan.database = [(entries.database.name, entries.database.id, entries.database.version)]
     if identifiers & {"current_schema", "current_schemas"}:
         plan.catalog = entries.version
 
@@ -147,6 +155,26 @@ def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
     parts = [part for each in written for part in entries.parts(each)]
     used = [*filter(None, map(database.entry_of, ids)), *[each for each in written if each.kind == TABLE], *parts]
     return any(each.kind == TRIGGER for each in parts) or routines.needs_routine(entries, used)
+
+
+def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
+    """Planning could already call a function, so even the statement's own scans come from its runs. Any new entry may
+    change what a body means."""
+    if plan.kind == CALL and database.entry_of(query["utilityStmt"]["funcexpr"]["funcid"]) is None:
+        raise BadRequest("permission denied for a procedure of the system", sqlstate="42501")
+    if any(each.type == "REFCURSOR" for each in plan.columns):
+        raise NotSupported("a function that returns a cursor: return SETOF its rows")
+    sql, targets = adapted_block(sql) if plan.kind == BLOCK else sql, _targets(database, query)
+    gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context, runs_code=True)
+    GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
+    ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
+    used = [*filter(None, map(database.entry_of, sorted(ids))), *[each.table for each in gathered.tables]]
+    plan.entries = list(dict.fromkeys([(each.name, each.id, each.version) for each in used]))
+    plan.changed = [] if plan.is_explained else [each.name for each in targets]
+    plan.gathered, plan.catalog = gathered, database.entries.version
+    plan.outline = outline(plan)
+    _add_name_dependencies(database.entries, plan, set())
+    return plan
 
 
 def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
@@ -219,7 +247,9 @@ def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
         database.roll_back({})
     if len(printed) > TREE_BYTES + TREE_GROWTH * len(sql):
         raise TooLarge("this statement grows too much when its views, or its nested BETWEEN and IN, are written out")
-    queries = tree.parse(printed) or []
+    queries = tree.parse(_RAW_NODES.sub(r"\1\2", printed)) or []
+    if queries and (kind := _CODE_KINDS.get((queries[0]["utilityStmt"] or {}).get("", ""))):
+        return _typed(database, kind, described), queries[0]
     if len(queries) != 1 or queries[0]["commandType"] not in KINDS:
         raise NotSupported("SELECT INTO within parentheses or under EXPLAIN")
     return _typed(database, KINDS[queries[0]["commandType"]], described), queries[0]
@@ -385,7 +415,7 @@ def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[
     found = [
         (entries.by_name[each.depends_on[0]], each)
         for each in entries.mentioned(identifiers)
-        if isinstance(each.detail, IndexDef | ForeignKeyDef)
+        if isinstance(each.detail, IndexDef | ForeignKeyDef) or each.kind == TRIGGER
     ]
     by_name: dict[str, list[str]] = {}
     for table, each in found:

@@ -203,7 +203,7 @@ class Evaluation:
                 if table.has_hidden_key:
                     loader.assign_hidden_keys(table, candidates, self._work.seed)
                 candidates = [new for new in candidates if None not in rows.key_of(table, new.row)]
-                found += changes.conflict_reads(self._work.context, self._plan, each, _as_changes(each, [], candidates))
+                found += changes.conflict_reads(self._work.context, self._plan, each, as_changes(each, [], candidates))
         finally:
             self._database.roll_back(filled)
             self._database.roll_back()
@@ -456,10 +456,10 @@ class Evaluation:
             loader.restore_hidden_keys(table, removed, gathered)
             loader.assign_hidden_keys(table, added, key_prefix)
             loader.keep_hidden_keys(self._database.connection, table, removed, added)
-        return _as_changes(stored, removed, added)
+        return as_changes(stored, removed, added)
 
 
-def _as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
+def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
     table = stored.table
     found = {table.id: TableDelta(table, [each.row for each in removed], [each.row for each in added])}
     if not stored.indexes:

@@ -185,6 +185,10 @@ def _printed(type: str, values: list[Value]) -> list[str]:
 
 def select_all_sql(table: TableDef, index_defs: Sequence[TableDef]) -> str:
     """Returns the query for all rows of the table, each with its ctid and its keys in these indexes."""
+    return f"SELECT {', '.join(selected_items(table, index_defs))} FROM {table.sql_name}"
+
+
+def selected_items(table: TableDef, index_defs: Sequence[TableDef]) -> list[str]:
     items = ["ctid", *(quote(table.columns[at].name) for at in table.visible)]
     for index in map(indexes.detail_of, index_defs):
         computed = [key.expression for key in index.keys if key.column < 0]
@@ -195,7 +199,7 @@ def select_all_sql(table: TableDef, index_defs: Sequence[TableDef]) -> str:
             ]
         else:
             items += computed
-    return f"SELECT {', '.join(items)} FROM {table.sql_name}"
+    return items
 
 
 def parse_rows(

@@ -8,6 +8,7 @@ A cursor that was opened before the statement still shows the old rows, in the o
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterator
 from typing import Any, ClassVar
 
@@ -28,6 +29,7 @@ from nodes.sql.plan import IndexedTable
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 4 << 20  # of changed rows
 SMALL_FILES = 8  # a table with more files gets only its B-trees, because other indexes take long to build
+_SECRET = f"c{secrets.token_hex(12)}_"  # begins the names of the cursors, so that the code of users cannot move them
 _SIZES = "SELECT t.ctid, octet_length(ROW(t.*)::text) FROM {} AS t"
 
 
@@ -43,7 +45,7 @@ class EvaluateSpilled(msgspec.Struct, array_like=True, tag="spilled"):
         return with_database(
             evaluator,
             self.work.catalog_ts,
-            lambda database: _SpilledEvaluation(database, self).run(),
+            lambda database: SpilledEvaluation(database, self).run(),
             self.work.layer,
             self.work.gathered.plan.context,
         )
@@ -56,7 +58,7 @@ class ChosenRows(msgspec.Struct, array_like=True):
     packed: bytes
 
 
-class _SpilledEvaluation(Evaluation):
+class SpilledEvaluation(Evaluation):
     chunk_rows = 8  # libpq holds this many rows of the result, however wide they are
 
     def __init__(self, database: EmbeddedDatabase, task: EvaluateSpilled) -> None:
@@ -93,14 +95,13 @@ class _SpilledEvaluation(Evaluation):
             script += [loader.copy_in(table, [])[0], f"ANALYZE {table.sql_name}"]
         script.append(self._resume_sql(" || ".join(skipped)))
         for at, each in enumerate(self._written):
-            script.append(f"DECLARE old_ctids{at} NO SCROLL CURSOR FOR SELECT ctid FROM {each.table.sql_name}")
+            script.append(f"DECLARE {_SECRET}old_ctids{at} NO SCROLL CURSOR FOR SELECT ctid FROM {each.table.sql_name}")
             script.append(
-                f"DECLARE old_rows{at} NO SCROLL CURSOR FOR {loader.select_all_sql(each.table, each.indexes)}"
+                f"DECLARE {_SECRET}old_rows{at} NO SCROLL CURSOR FOR {loader.select_all_sql(each.table, each.indexes)}"
             )
         for scan in plan.skip_locked_scans:
-            script.append(
-                f"DECLARE peeked{scan.table} NO SCROLL CURSOR FOR SELECT ctid FROM {tables[scan.table].sql_name}"
-            )
+            query = f"SELECT ctid FROM {tables[scan.table].sql_name}"
+            script.append(f"DECLARE {_SECRET}peeked{scan.table} NO SCROLL CURSOR FOR {query}")
         self._connection.run("; ".join([*script, self._session_sql()]), list(map(self._copy_data, range(len(tables)))))
         return []
 
@@ -121,7 +122,9 @@ class _SpilledEvaluation(Evaluation):
         for scan in self._plan.skip_locked_scans:
             table = self._plan.tables[scan.table].table
             for batch in self._batches(scan.table):
-                ctids = [ctid for (ctid,) in self._connection.rows(f"FETCH {len(batch)} FROM peeked{scan.table}")]
+                ctids = [
+                    ctid for (ctid,) in self._connection.rows(f"FETCH {len(batch)} FROM {_SECRET}peeked{scan.table}")
+                ]
                 query = f"SELECT ctid FROM {table.sql_name} WHERE ctid = ANY({_array(ctids)}) AND xmax = '0'"
                 untouched = {ctid for (ctid,) in self._connection.rows(f"SET LOCAL enable_seqscan = off; {query}")}
                 chosen = [row for row, ctid in zip(batch, ctids, strict=True) if ctid not in untouched]
@@ -144,22 +147,24 @@ class _SpilledEvaluation(Evaluation):
     def _updated_and_deleted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
         connection, name = self._connection, stored.table.sql_name
         for batch in self._batches(self._plan.written[number]):
-            old = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM old_ctids{number}")]
+            old = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM {_SECRET}old_ctids{number}")]
             new = connection.rows(f"CALL txstore_newest({quote_literal(name)}, '{' '.join(old)}')")[0][0].split()
             connection.run(f"INSERT INTO txstore_seen{number} SELECT unnest({_array(new)})")
             sizes = dict(connection.rows(f"{_SIZES.format(name)} WHERE ctid = ANY({_array(new)})"))
             for part in _slices([int(sizes.get(ctid, 0)) for ctid in new]):
                 if all(ctid in sizes for ctid in old[part]):
-                    connection.run(f"MOVE {len(old[part])} FROM old_rows{number}")
+                    connection.run(f"MOVE {len(old[part])} FROM {_SECRET}old_rows{number}")
                 else:
-                    (before,) = connection.run(f"FETCH {len(old[part])} FROM old_rows{number}")
+                    (before,) = connection.run(f"FETCH {len(old[part])} FROM {_SECRET}old_rows{number}")
                     yield self._compare_batch(stored, batch[part], before, new[part])
 
     def _inserted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
         unseen = f"NOT EXISTS (SELECT FROM txstore_seen{number} AS s WHERE s.seen = t.ctid)"
         query, nothing = f"{_SIZES.format(stored.table.sql_name)} WHERE {unseen}", self._select(stored, [])
-        self._connection.run(f"SET LOCAL enable_nestloop = off; DECLARE new_ctids{number} NO SCROLL CURSOR FOR {query}")
-        while sizes := self._connection.rows(f"FETCH {BATCH_ROWS} FROM new_ctids{number}"):
+        self._connection.run(
+            f"SET LOCAL enable_nestloop = off; DECLARE {_SECRET}new_ctids{number} NO SCROLL CURSOR FOR {query}"
+        )
+        while sizes := self._connection.rows(f"FETCH {BATCH_ROWS} FROM {_SECRET}new_ctids{number}"):
             for part in _slices([int(size) for _, size in sizes]):
                 yield self._compare_batch(stored, [], nothing, [ctid for ctid, _ in sizes[part]])
 

@@ -17,7 +17,9 @@ def outline(plan: Plan) -> str:
     """Returns "" for a statement that uses no table."""
     pushdown = plan.pushdown
     lines: list[str] = []
-    if plan.gathered is not None:
+    if plan.gathered is not None and plan.gathered.runs_code:
+        lines = ["PostgreSQL runs the statement with its functions and triggers, until it has all their rows"]
+    elif plan.gathered is not None:
         lines = _gathered(plan.gathered)
     elif isinstance(pushdown, InsertPlan):
         lines = [f"The shards insert into {pushdown.table.local_name}"]

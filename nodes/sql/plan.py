@@ -129,7 +129,7 @@ class Scan(msgspec.Struct, array_like=True):
 
     They satisfy all `equal` and all `conjuncts`, which include the `ranges`. A scan that `writes` finds rows that may
     be changed, or that the statement locks for update. `wait` is WAIT, NOWAIT or SKIP_LOCKED. If `first_by` is not
-    None, the first row in that order is enough.
+    None, the `first_count` first rows in that order are enough.
     """
 
     table: int
@@ -140,6 +140,7 @@ class Scan(msgspec.Struct, array_like=True):
     wait: int = WAIT
     first_by: list[SortKey] | None = None
     row_mode: str = ""  # see `ReadContext`
+    first_count: int = 1
 
 
 class TopN(msgspec.Struct, array_like=True):
@@ -247,6 +248,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     context: StatementContext = DEFAULT_CONTEXT
     has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
     notifies: bool = False
+    runs_code: bool = False  # its runs fill in the rest (nodes/postgres/code.py)
 
     @property
     def scanned_tables(self) -> list[int]:
@@ -257,7 +259,23 @@ class GatherPlan(msgspec.Struct, array_like=True):
         return [scan for scan in self.scans if scan.wait == SKIP_LOCKED]
 
 
+class TriggerEvent(msgspec.Struct, array_like=True, frozen=True):
+    """A deferred trigger will fire as `role`, for the rows with these texts. The first two fields name entries."""
+
+    trigger: str
+    table: str
+    role: str
+    old: str | None
+    new: str | None
+
+    @property
+    def size(self) -> int:
+        return 400 + len(self.old or "") + len(self.new or "")
+
+
 # -- both
+
+BLOCK, CALL = "do", "call"  # two more kinds of plans
 
 
 class Template(msgspec.Struct, array_like=True):

@@ -161,7 +161,7 @@ def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
         return False
     for name, id, version in binder.plan.entries + binder.plan.database:
         entry = catalog.table(name)
-        if entry is None or (entry.id, entry.version) != (id, version):
+        if id if entry is None else (entry.id, entry.version) != (id, version):  # a database may lack its entry
             return False
     for name, version in binder.plan.grants:
         entry = catalog.table(name)
@@ -216,6 +216,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
         bound.gathered.statement_us, bound.gathered.session = statement.statement_us, statement.session
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
         bound.gathered.is_restore = statement.is_restore
+        if statement.writes and bound.gathered.plan.runs_code and not bound.is_explained:
+            bound.reads_only = False
         bound.gathered.unused = statement.drawn
         if bound.gathered.plan.notifies and not statement.session and not bound.is_explained:
             bound.reads_only = False  # the gateway writes the notifications

@@ -218,6 +218,8 @@ def _kind(tokens: list[Token], is_explained: bool) -> str:
         return DDL
     if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS
+    if head[0] in ("do", "call") and not is_explained:
+        return QUERY
     if command := command_name(head):
         message = f"{'EXPLAIN ' * is_explained}{command} as a statement; docs/reference/sql.md lists the supported ones"
         raise NotSupported(message)

@@ -12,6 +12,7 @@ from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
 from nodes.postgres import ddl, evaluation
+from nodes.postgres.code import EvaluateCode
 from nodes.postgres.exclusion import CheckExclusion
 from nodes.postgres.spilled import EvaluateSpilled
 from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
@@ -20,7 +21,16 @@ from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows
-from nodes.sql.gather.steps import ComputeValues, IndexLookup, InsertRows, PlanRead, RereadRows, SameRows, TakeTopN
+from nodes.sql.gather.steps import (
+    ComputeValues,
+    IndexLookup,
+    InsertRows,
+    NewRows,
+    PlanRead,
+    RereadRows,
+    SameRows,
+    TakeTopN,
+)
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import TABLE, ShardRows
 from nodes.storage.merge import results_of
@@ -86,7 +96,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
         | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
-        | FillCopy | ReadCache | CleanCache | SameRows | CheckExclusion | InsertRows
+        | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
     )  # fmt: skip
 
 

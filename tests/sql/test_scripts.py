@@ -16,6 +16,10 @@ from tests.support.tiers import long
 LONG_SCRIPTS = (
     "schema_changes",
     "migrations",
+    "routines",
+    "blocks",
+    "deferred_triggers",
+    "sandbox",
     "routine_definitions",
     "inline",
     "names",

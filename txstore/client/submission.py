@@ -30,7 +30,7 @@ from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds
 from txstore.errors import DID_NOT_HAPPEN, LOCK_TIMED_OUT, UNKNOWN, KeyReused, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.classifier import is_plain_select
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ExecuteResponse
-from txstore.protocol.requests import COMMITTED, IN_PAGES, RETRY_NOW, Reply, Request
+from txstore.protocol.requests import COMMITTED, IN_PAGES, RETRY_NOW, WRITES, Reply, Request
 
 RESERVE_S = 1.0
 RESERVE_SHARE = 0.2
@@ -67,9 +67,20 @@ class Submission:
                     statements = [replace(each, in_pages=True) for each in self._request.statements]
                     self._request = replace(self._request, statements=statements)
                     continue
+                if error.info.detail.get(WRITES) and self._become_write():
+                    continue
                 left = self._begin_by.left() - MIN_ATTEMPT_S
                 if not may_retry(error, left) or not await backoff.pause(left):
                     return await self._give_up(error)
+
+    def _become_write(self) -> bool:
+        """Returns False if the caller has asked for a read. The SQL server sends its statements again itself."""
+        request, first = self._request, self._request.statements[0]
+        if request.read_only or first.writes or first.as_text:
+            return False
+        self._request = replace(request, statements=[replace(each, writes=True) for each in request.statements])
+        self._read_only = request.read_only
+        return True
 
     async def _attempt(self) -> Reply:
         """Makes one attempt at the first node that accepts it."""

@@ -64,6 +64,8 @@ def classify(tokens: list[str]) -> tuple[str, str]:
     first = tokens[0]
     if tokens[:2] == ["set", "constraints"] or first == "explain":
         return READ, "EXPLAIN" if first == "explain" else "SET CONSTRAINTS"
+    if first in ("do", "call"):
+        return WRITE, first.upper()
     if first in _UTILITY:
         return UTILITY, first.upper()
     if into_at(tokens) or (first == "create" and _is_table_from_query(tokens)):

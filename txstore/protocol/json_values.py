@@ -24,13 +24,19 @@ because a repeat may come from a client that does not use JSON (nodes/gateway/di
 
 def result_to_json(result: Result) -> Any:
     """Returns a statement's column names, rows and row count."""
+    notices = {"notices": result.notices} if result.notices else {}
     if result.json:
-        return msgspec.Raw(result.json)
+        return msgspec.Raw(result.json[:-1] + b"," + msgspec.json.encode(notices)[1:] if notices else result.json)
     converters = [_converter(column.type) for column in result.columns]
     rows = result.rows
     if any(converters):
         rows = [[to_json(v) if to_json else v for v, to_json in zip(row, converters, strict=True)] for row in rows]
-    return {"columns": [column.name for column in result.columns], "rows": rows, "row_count": result.row_count}
+    return {
+        "columns": [column.name for column in result.columns],
+        "rows": rows,
+        "row_count": result.row_count,
+        **notices,
+    }
 
 
 def large_as_text(result: Result) -> Result:

@@ -28,6 +28,8 @@ MAX_DEPTH = 100  # of lists and dicts in a value
 IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
 ASK_FOR_PAGES = "ask_for_pages"  # this one asks it to send a statement that `may_spool` again with a `page`
 RETRY_NOW = "retry_now"  # this one asks it to retry without a pause, with the priority that the error carries
+WRITES = "writes"  # this one says that a function of a SELECT writes or locks, which needs `Statement.writes`
+NOTICES = "notices"  # this one has the `Result.notices` before the error
 MAX_TIMEOUT_MS = 24 * 86_400_000  # stands for no timeout, and still fits the 31 bits that poll(2) takes
 MAX_STALENESS_MS = 3_600_000
 PAGE_ROWS, MAX_PAGE_ROWS = 5_000, 50_000
@@ -147,6 +149,7 @@ class Statement(msgspec.Struct, array_like=True):
     is_read_committed: bool = False  # a plain query that is a call of its own reads a fresh snapshot, without locks
     lacks: tuple[str, ...] = ()  # a node sets this to the rights that the sender does not have
     drawn: dict[int, tuple[int, bool, int]] | None = None  # see DRAWN in effects.py
+    writes: bool = False  # a SELECT with functions of users counts as a write
 
 
 class Request(msgspec.Struct, array_like=True):
@@ -218,6 +221,7 @@ class Result(msgspec.Struct, array_like=True):
     description: Description | None = None
     effects: list[Effect] = []  # only for a statement with a `session`
     tag: str = ""  # replaces the command tag that follows from the text
+    notices: list[dict[str, str]] = []  # of RAISE: severity, sqlstate, message, and details as in an error
 
 
 Results = Any

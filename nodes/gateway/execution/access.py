@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -19,10 +19,11 @@ from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.reads import LATEST, SNAPSHOT, ReadRouter
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.recorders.trace import AttemptRecord
-from nodes.sql.gather.constraints import ConstraintCheck, merge_check
+from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_check
 from nodes.sql.gather.reads import FragmentsByShard
-from nodes.sql.schema import DEFERRED, IMMEDIATE, Fragment, SequenceState
-from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError
+from nodes.sql.plan import GatherStatement, TriggerEvent
+from nodes.sql.schema import DEFERRED, Fragment, SequenceState
+from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import NOTIFY, Effect
 from txstore.protocol.requests import StatementContext
 
@@ -34,8 +35,24 @@ _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
 NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
+MAX_EVENT_BYTES, FIRED_BYTES = 64 << 20, 256 << 10
+
+
+class DeferredEvents(NamedTuple):
+    """Holds the events of deferred triggers. They fire in the session of the last `statement` that added some."""
+
+    events: list[TriggerEvent]
+    statement: GatherStatement
+    size: int
+
+
 _SavedState = tuple[
-    list[ConstraintCheck], dict[str, bool], frozenset[tuple[str, int]], PrivateCatalog | None, list[Effect]
+    list[ConstraintCheck],
+    dict[str, bool],
+    frozenset[tuple[str, int]],
+    PrivateCatalog | None,
+    list[Effect],
+    DeferredEvents | None,
 ]
 
 
@@ -97,6 +114,7 @@ class LockingAccess:
     def __init__(self, session: TxnSession, record: AttemptRecord | None) -> None:
         self.session = session
         self.rows_written = 0
+        self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
         self._is_in_statement = False
@@ -110,8 +128,9 @@ class LockingAccess:
         self.effects: list[Effect] = []
         self.catalog: PrivateCatalog | None = None  # once it has changed the schema
         self.written: frozenset[tuple[str, int]] = frozenset()  # the shards and ids of tables
+        self.triggers: DeferredEvents | None = None
         self.deferred: list[ConstraintCheck] = []
-        self._modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
+        self.modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
         self._saved: dict[str, _SavedState] = {}
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
@@ -206,17 +225,17 @@ class LockingAccess:
     def savepoint(self, name: str) -> None:
         self.session.savepoint(name)
         self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
-        self._saved[name] = self.deferred, self._modes, self.written, self.catalog, self.effects
+        self._saved[name] = self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers
 
     def rollback_to(self, name: str) -> None:
         """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.rollback_to(name)
-        self.deferred, self._modes, self.written, self.catalog, self.effects = self._saved[name]
+        self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers = self._saved[name]
 
     @property
     def has_last_writes(self) -> bool:
         """Returns whether the gateway may have to write something before the commit (effects.py)."""
-        return self.temp_context is not None or any(each.kind == NOTIFY for each in self.effects)
+        return bool(self.events) or self.temp_context is not None or any(each.kind == NOTIFY for each in self.effects)
 
     def note_context(self, context: StatementContext) -> None:
         if context.temp_schema:
@@ -224,15 +243,15 @@ class LockingAccess:
 
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
         """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""
-        self._modes = {**self._modes, **dict.fromkeys(names, defers)} if "" not in names else {"": defers}
+        self.modes = {**self.modes, **dict.fromkeys(names, defers)} if "" not in names else {"": defers}
         due = [check for check in self.deferred if not self._is_deferred(check)]
         self.deferred = [check for check in self.deferred if self._is_deferred(check)]
         return due
 
     def move_modes(self, new_name: Callable[[str], str | None]) -> None:
         """Lets SET CONSTRAINTS follow the constraints that a schema change renames or drops."""
-        moved = [(name and new_name(name), defers) for name, defers in self._modes.items()]
-        self._modes = {name: defers for name, defers in moved if name is not None}
+        moved = [(name and new_name(name), defers) for name, defers in self.modes.items()]
+        self.modes = {name: defers for name, defers in moved if name is not None}
 
     def defer(self, checks: Iterable[ConstraintCheck]) -> list[ConstraintCheck]:
         """Keeps the checks that wait for the commit, and returns the others."""
@@ -245,8 +264,33 @@ class LockingAccess:
         return due
 
     def _is_deferred(self, check: ConstraintCheck) -> bool:
-        default = self._modes.get("", check.timing == DEFERRED)
-        return check.timing != IMMEDIATE and self._modes.get(check.constraint.name, default)
+        return is_deferred(self.modes, check.constraint.name, check.timing)
+
+    @property
+    def events(self) -> list[TriggerEvent]:
+        return [] if self.triggers is None else self.triggers.events
+
+    def defer_events(self, events: list[TriggerEvent], statement: GatherStatement) -> None:
+        size = (0 if self.triggers is None else self.triggers.size) + sum([each.size for each in events])
+        if size > MAX_EVENT_BYTES:
+            message = f"the transaction defers triggers for over {MAX_EVENT_BYTES >> 20} MiB of rows"
+            raise TooLarge(f"{message}; the statement had no effect. Run SET CONSTRAINTS ALL IMMEDIATE in between")
+        self.triggers = DeferredEvents(self.events + events, statement, size)
+
+    def take_events(self, is_commit: bool) -> DeferredEvents | None:
+        """Removes and returns the first events that are due, as many as one run can fire."""
+        if self.triggers is None:
+            return None
+        events, statement, total = self.triggers
+        due, kept, size = list[TriggerEvent](), list[TriggerEvent](), 0
+        for each in events:
+            if size < FIRED_BYTES and (is_commit or not is_deferred(self.modes, each.trigger, DEFERRED)):
+                due.append(each)
+                size += each.size
+            else:
+                kept.append(each)
+        self.triggers = DeferredEvents(kept, statement, total - size) if kept else None
+        return DeferredEvents(due, statement, size) if due else None
 
 
 class PreparingAccess:

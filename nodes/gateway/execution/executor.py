@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import groupby
 
@@ -22,22 +22,25 @@ from nodes.gateway.execution.access import (
     ShardAccess,
     SnapshotAccess,
 )
+from nodes.gateway.execution.code import CodeExecutor
 from nodes.gateway.execution.effects import emptying_statements, notifying_statements
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, SnapshotSearchExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
-from nodes.sql.plan import BoundStatement
+from nodes.sql.plan import CALL, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large
-from txstore.errors import LockLost, NotSupported, StoreError, TooLarge
+from txstore.errors import BadRequest, LockLost, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import NEEDS_LOCK
-from txstore.protocol.requests import Result, Results, Statement
+from txstore.protocol.requests import WRITES, Result, Results, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 # Under READ COMMITTED, a write or a locking read tries these ways to find its rows, in this order. Every other one
 # uses the last way (docs/architecture/5-shard-transactions.md).
 _PROBE, _SEARCH_SNAPSHOT, _LOCK_RANGES = range(3)
+_TRIGGERS_SAVEPOINT = "triggers".ljust(64)  # no client can use so long a name
+MAX_FIRED_NOTICES = 1_000
 
 
 class Executor:
@@ -52,6 +55,8 @@ class Executor:
             catalog_ts,
         )
         self._search = _LOCK_RANGES
+        self.may_replay = False
+        self.replay: list[str] = []  # see blocks.py
 
     async def run(self, bounds: list[BoundStatement]) -> Results:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
@@ -96,12 +101,13 @@ class Executor:
         reads.absent = bound.absent
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):
-            await reads.check(access.set_constraints(*bound.constraints))
+            due = access.set_constraints(*bound.constraints)
+            fired = await self._fire_triggers(access, is_commit=False)
+            await reads.check(due)
+            return [fired]
         if gathered is not None:
             with suppress(IndexUnusable):
-                kind = GatherExecutor if gathered.page is None else PageExecutor
-                kind = SnapshotSearchExecutor if self._search == _SEARCH_SNAPSHOT else kind
-                result = await kind(self._gateway, reads, number, bound, gathered, self._catalog_ts).run()
+                result = await self._gathered(reads, number, bound, gathered)
                 self._gateway.statistics.record_access(
                     [(int(shard[1:]), each) for (_, shard), each in reads.touched.items()]
                 )
@@ -110,6 +116,40 @@ class Executor:
         if bound.is_explained:
             return [await explain.direct(reads, bound, self._on_shards)]
         return await self._direct([bound]) if bound.fragments else [Result()]
+
+    async def _gathered(
+        self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
+    ) -> msgspec.Raw:
+        kind = GatherExecutor if gathered.page is None else PageExecutor
+        kind = SnapshotSearchExecutor if self._search == _SEARCH_SNAPSHOT else kind
+        executor = kind(self._gateway, reads, number, bound, gathered, self._catalog_ts)
+        if not gathered.plan.runs_code:
+            return await executor.run()
+        code = CodeExecutor(executor, [])
+        result = await code.run()
+        if code.replay and not self.may_replay:
+            raise NotSupported("a DO block that changes the schema beside other statements: send it alone")
+        self.replay = code.replay
+        return result
+
+    async def _fire_triggers(self, access: LockingAccess, is_commit: bool) -> Result:
+        """Fires the deferred triggers that are due, and those that they add. Returns their notices and effects."""
+        fired = Result()
+        with access.atomic(_TRIGGERS_SAVEPOINT) if access.events else nullcontext():
+            while (due := access.take_events(is_commit)) is not None:
+                last = due.statement
+                plan = GatherPlan("", [], times=last.plan.times, context=last.plan.context, runs_code=True)
+                gathered = GatherStatement(
+                    plan, last.values[-1:], [], session=last.session, statement_us=last.statement_us
+                )
+                reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
+                parent = GatherExecutor(
+                    self._gateway, reads, 0, BoundStatement(CALL, {}, MergePlan(), (), -1), gathered, 0
+                )
+                result = msgspec.msgpack.decode(await CodeExecutor(parent, due.events).run(), type=Result)
+                fired.notices = (fired.notices + result.notices)[:MAX_FIRED_NOTICES]
+                fired.effects += result.effects
+        return fired
 
     async def run_with_locks(
         self,
@@ -162,6 +202,10 @@ class Executor:
                 if not needs_pages(error, statements, bounds) or access.session.state == DONE:
                     raise
                 version, statements = -1, in_pages(statements)
+            except BadRequest as error:
+                if WRITES not in error.info.detail:
+                    raise
+                version, statements = -1, [msgspec.structs.replace(each, writes=True) for each in statements]
             if is_abandoned:
                 await access.release_statement(self._deadline)
             if version >= 0:
@@ -206,6 +250,9 @@ class Executor:
         assert isinstance(access, LockingAccess), "only writes are checked"
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
         try:
+            if access.events:
+                firing = access.as_statement(partial(self._fire_triggers, access, True), self._deadline)
+                access.notices = (await access.with_verified_errors(firing, self._deadline)).notices
             checking = access.as_statement(partial(reads.check, access.deferred), self._deadline)
             await access.with_verified_errors(checking, self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing

@@ -310,7 +310,7 @@ class GatherExecutor:
         )
         locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
         if scan.first_by is not None:
-            locate.limit, locate.order = 1, scan.first_by
+            locate.limit, locate.order = scan.first_count, scan.first_by
         return locate
 
     async def _read_scan(self, at: int) -> Fetched:
@@ -349,6 +349,10 @@ class GatherExecutor:
         is_truncated = plan.top_n is not None and scans.get(plan.top_n.scan, Fetched([])).is_truncated
         if found.error is not None and plan.skip_locked_scans and is_truncated:
             raise _RetrySkipLocked(GROWTH)  # the cause may be that a subquery has found too few rows
+        return await self._conclude(found, ranges)
+
+    async def _conclude(self, found: GatherResult, ranges: SequenceRanges) -> GatherResult:
+        """Takes the run that counts, and raises its error."""
         self._ranges = None
         if found.error is not None and self._gathered.session and not self._bound.is_explained:
             found.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + found.effects
@@ -366,6 +370,8 @@ class GatherExecutor:
             return self._ranges
         reads, sequences = self._reads, self._gateway.sequences.source_for(self._reads.access)
         self._ranges = ranges = SequenceRanges(sequences, self._gathered, reads.deadline, self._bound.is_explained)
+        if self._plan.runs_code:
+            ranges.vary_starts(self._gateway.host.rng.random())
         await ranges.begin(reads if self._catalog_ts else None, self._context)
         return ranges
 

@@ -260,6 +260,13 @@ class SequenceRanges:
         self._unused = gathered.unused or {}
         self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
 
+    def vary_starts(self, fraction: float) -> None:
+        """Code looks up rows by the arbitrary values, so statements with the same ones would wait for each other."""
+        for at, (sequence, _) in enumerate(self._plan.sequences):
+            definition, start = definition_of(sequence), self.starts[at]
+            offset = int((definition.max_value - definition.min_value) // 7 * fraction)
+            self.starts[at] = SequenceState(start.last_value - offset, start.is_called)
+
     async def begin(self, snapshot: ShardReads | None, context: ReadContext) -> None:
         """A statement that was planned in the catalog of its `snapshot` passes that."""
         for at, (sequence, count) in enumerate(self._plan.sequences):

@@ -119,6 +119,12 @@ class ShardReads:
     async def compute(self, work: Any) -> Any:
         return await self.statements.compute(work, self.user, self.deadline)
 
+    def rely_on(self, entries: Sequence[tuple[int, int]]) -> None:
+        """Has the next round check these entries too."""
+        new = tuple([each for each in entries if each not in self._entries])
+        self._entries += new
+        self._unvalidated += new
+
     def start_over(self) -> None:
         """Forgets the earlier rounds, which may have failed, been undone, or used another snapshot."""
         self._unvalidated = self._entries

@@ -242,6 +242,10 @@ class _TxnSchemaChanger(SchemaChanger):
     async def _run_pending_checks(self, ids: set[int], access: LockingAccess) -> None:
         """Deferred checks rely on the old definitions. One that holds now is done, because a later write that could
         violate it brings its own check."""
+        for name in {each.table for each in access.events}:
+            if (entry := self._txn.catalog.table(name)) is not None and entry.id in ids:
+                message = f'cannot change the schema because table "{entry.local_name}" has pending trigger events'
+                raise BadRequest(message, sqlstate="55006", detail={"hint": "Run SET CONSTRAINTS ALL IMMEDIATE first."})
         try:
             await self._reads(access).check([each for each in access.deferred if _relies_on(each, ids)])
         except ConstraintViolation as error:

@@ -33,6 +33,8 @@ DECLARE name text := txstore_routine_name(id) || txstore_arguments(id); BEGIN RE
         'script', CASE kind WHEN 'aggregate' THEN txstore_aggregate(p)
             ELSE 'CREATE' || substr(pg_get_functiondef(id), length('CREATE OR REPLACE ')) END
             || txstore_comment('ROUTINE ' || name, obj_description(id, 'pg_proc')),
+        'overloads', EXISTS (SELECT FROM pg_proc AS o WHERE proname = p.proname
+            AND (oid < 16384 OR oid IN (SELECT m.id FROM txstore_members AS m))),
         'frozen', CASE WHEN EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_proc'::regclass AND refobjid = id
             AND (classid = 'pg_class'::regclass OR EXISTS (SELECT FROM pg_attrdef AS d JOIN pg_attribute
                 ON (attrelid, attnum) = (adrelid, adnum) WHERE d.oid = objid AND attgenerated <> '')))
@@ -79,3 +81,107 @@ CREATE PROCEDURE pg_catalog.txstore_unmute() SECURITY DEFINER LANGUAGE plpgsql
     WITH muted AS (UPDATE pg_trigger SET tgtype = tgtype >> 8 WHERE tgtype >= 256 RETURNING tgrelid)
     UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE muted));
 END $$;
+
+-- The next three functions report to recorder.py. This one gets each row that a statement tries to write.
+CREATE FUNCTION pg_catalog.txstore_version(target int, fields record) RETURNS bool LANGUAGE plpgsql
+    SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS $$ BEGIN
+    RAISE LOG SQLSTATE 'TX002' USING MESSAGE = fields, DETAIL = target;
+    RETURN true;
+END $$;
+
+-- Gets each statement of a DO block before it runs. An exception undoes the count, but not the report.
+CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STRICT SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE number int := txstore_real_current_setting('txstore.recorded'); BEGIN
+    RAISE LOG SQLSTATE 'TX003' USING MESSAGE = statement, DETAIL = number;
+    PERFORM txstore_real_set_config('txstore.recorded', (number + 1)::text, true);
+    RETURN statement;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    RAISE LOG SQLSTATE 'TX004' USING MESSAGE = to_json(ARRAY[
+        (SELECT oid::text FROM pg_trigger WHERE tgrelid = TG_RELID AND tgname = TG_NAME), current_user::text, OLD::text, NEW::text]);
+    RETURN NULL;
+END $$;
+
+-- Lists the sequences that the transaction has used. No exception releases their locks.
+CREATE PROCEDURE pg_catalog.txstore_used_sequences(OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    SELECT string_agg(DISTINCT relation::text, ' ') INTO ids FROM pg_lock_status()
+        WHERE pid = txstore_real_pg_backend_pid() AND relation >= 16384 AND mode = 'RowExclusiveLock';
+END $$;
+
+-- Makes these triggers fire after each statement, and PostgreSQL check these foreign keys itself.
+CREATE PROCEDURE pg_catalog.txstore_make_immediate(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    WITH changed AS (UPDATE pg_trigger SET tgdeferrable = false, tginitdeferred = false,
+        tgenabled = CASE WHEN tgisinternal THEN 'O' ELSE tgenabled END
+        WHERE oid = ANY(ids) OR tgconstraint = ANY(ids) RETURNING tgrelid)
+    UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE changed));
+END $$;
+
+-- Reports the pending events of these deferred triggers, instead of running their functions.
+CREATE PROCEDURE pg_catalog.txstore_capture_events(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    WITH changed AS (UPDATE pg_trigger SET tgfoid = 'txstore_event'::regproc WHERE oid = ANY(ids) RETURNING tgrelid)
+    UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE changed));
+    EXECUTE format('SET CONSTRAINTS %s IMMEDIATE', (SELECT string_agg(format('%s.%I', connamespace::regnamespace, conname), ',')
+        FROM pg_constraint WHERE oid = ANY(ARRAY(SELECT tgconstraint FROM pg_trigger WHERE oid = ANY(ids)))));
+END $$;
+
+-- Lets anybody write any row to the tables without its indexes, or ends that. The rows must be deleted by then.
+CREATE PROCEDURE pg_catalog.txstore_open_tables(tables regclass[], opens bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_index SET indisready = NOT opens WHERE indrelid = ANY(tables) AND indislive;
+    UPDATE pg_attribute SET attidentity = translate(attidentity::text, 'aA', 'Aa')
+        WHERE attrelid = ANY(tables) AND attidentity IN ('a', 'A');
+    UPDATE pg_class SET relacl = CASE WHEN opens THEN coalesce(relacl, acldefault('r', relowner))
+        || makeaclitem(0, relowner, 'SELECT, INSERT, UPDATE, DELETE', false) ELSE relacl[:cardinality(relacl) - 1] END
+        WHERE oid = ANY(tables);
+END $$;
+
+-- Creates a deferred trigger with the name, the function and the arguments of another one. Its constraint is txstore_ID.
+CREATE PROCEDURE pg_catalog.txstore_stand_in(id oid) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE t pg_trigger; BEGIN
+    SELECT * INTO t FROM pg_trigger WHERE oid = id;
+    EXECUTE format('CREATE CONSTRAINT TRIGGER txstore_%1$s AFTER INSERT OR UPDATE OR DELETE ON %2$s INITIALLY DEFERRED FOR EACH ROW
+        WHEN (txstore_real_current_setting(''txstore.event'') = %1$L) EXECUTE FUNCTION txstore_event()', id, t.tgrelid::regclass);
+    UPDATE pg_trigger SET tgname = 'txstore_original_' || id WHERE oid = id;
+    UPDATE pg_trigger SET tgname = t.tgname, tgfoid = t.tgfoid, tgnargs = t.tgnargs, tgargs = t.tgargs
+        WHERE tgrelid = t.tgrelid AND tgname = 'txstore_' || id;
+END $$;
+
+-- Makes captured events pending again, for stand-ins. Each row is inserted, updated and deleted, and one of these counts.
+-- PostgreSQL will run the function as the role that has done that.
+CREATE PROCEDURE pg_catalog.txstore_queue_events(ids oid[], events json) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE oid = ANY(ids));
+    rules oid[] := ARRAY(SELECT oid FROM pg_constraint WHERE oid = ANY(txstore_rules(tables, '{}')) AND contype <> 'n');
+    id oid; e record; place tid; marking text := 'SET LOCAL txstore.event = %s'; BEGIN
+    CALL txstore_suspend(rules);
+    CALL txstore_mute(tables, true);
+    FOREACH id IN ARRAY ids LOOP CALL txstore_stand_in(id); END LOOP;
+    CALL txstore_open_tables(tables, true);
+    FOR e IN SELECT t.oid, tgrelid::regclass AS target, j ->> 1 AS role, j ->> 2 AS old, j ->> 3 AS new, (
+            SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
+            WHERE attrelid = tgrelid AND attnum > 0 AND NOT attisdropped AND attgenerated = '') AS columns
+        FROM json_array_elements(events) WITH ORDINALITY AS a (j, n) JOIN pg_trigger AS t ON t.oid = (j ->> 0)::oid ORDER BY n
+    LOOP
+        EXECUTE format('SET LOCAL ROLE %I; ' || marking, e.role, CASE WHEN e.old IS NULL THEN e.oid ELSE 0 END);
+        EXECUTE format('INSERT INTO %1$s (%2$s) SELECT %2$s FROM CAST($1 AS %1$s) RETURNING ctid', e.target, e.columns)
+            INTO place USING coalesce(e.old, e.new);
+        IF e.old IS NOT NULL AND e.new IS NOT NULL THEN
+            EXECUTE format(marking, e.oid);
+            EXECUTE format('UPDATE %1$s SET (%2$s) = (SELECT %2$s FROM CAST($1 AS %1$s) AS r) WHERE ctid = $2 RETURNING ctid',
+                e.target, e.columns) INTO place USING e.new, place;
+        END IF;
+        EXECUTE format(marking, CASE WHEN e.new IS NULL THEN e.oid ELSE 0 END);
+        EXECUTE format('DELETE FROM %s WHERE ctid = $1', e.target) USING place;
+    END LOOP;
+    EXECUTE format('SET LOCAL ROLE NONE; ' || marking, 0);
+    CALL txstore_open_tables(tables, false);
+    CALL txstore_resume_constraints();
+END $$;
+
+-- It would show the names of our cursors (spilled.py).
+REVOKE EXECUTE ON FUNCTION txstore_real_pg_cursor FROM PUBLIC;

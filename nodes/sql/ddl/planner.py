@@ -240,6 +240,8 @@ def plan_change(
         if diff.old[id].id in request.converted:
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
+    if any(diff.after[id].overloads for id in put) and all(each.name != entries.database.name for each in built_in):
+        others.append(entries.database)  # every plan relies on it
     commit = commit_of(request, entries, [*put.values(), *others, *built_in], dropped + abandoned)
     if any(each.script == PUBLIC_DROPPED for each in built_in):
         _lock_namespace(commit, entries.namespace)

@@ -17,7 +17,7 @@ from nodes.sql.gather import indexes, reads, rows
 from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import IndexedTable
-from nodes.sql.schema import IMMEDIATE, ForeignKeyDef, IndexDef, TableDef
+from nodes.sql.schema import DEFERRED, IMMEDIATE, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.values import foreign_keys, types
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
@@ -149,6 +149,11 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
 
 ConstraintCheck.result_type = tuple[ConstraintCheck, ReadPlan] | None
+
+
+def is_deferred(modes: dict[str, bool], name: str, timing: int) -> bool:
+    """`modes` says whether SET CONSTRAINTS has deferred the constraint with a name; "" stands for all."""
+    return timing != IMMEDIATE and modes.get(name, modes.get("", timing == DEFERRED))
 
 
 def merge_check(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[ConstraintCheck]:

@@ -19,7 +19,7 @@ from txstore.protocol.roles import NO_GRANTS
 
 UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
 _FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number
-_SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
+SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
 _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
              "timeofday", "array_sample", "array_shuffle", "currval", "lastval")  # fmt: skip
 
@@ -45,7 +45,9 @@ class GatherPlanner:
         scans = ScanCollector(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
         scans.collect()
         writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
-        self._add_writes([statement["rtable"][int(node["nominalRelation"]) - 1]["relid"] for node in writes])
+        self.write_to(
+            [self._written(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"]) for node in writes]
+        )
         plan.resolves_conflicts = any(node["onConflictAction"] != "0" for node in writes)
         plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == MERGE for node in writes)
         self._add_sequences(statement["planTree"], nodes, loaded)
@@ -54,14 +56,14 @@ class GatherPlanner:
         if plan.skip_locked_scans:
             for at, scan in enumerate(plan.scans):
                 if scan.wait == SKIP_LOCKED:
-                    scans.cover(at, _unique_keys(plan.tables[scan.table]))
+                    scans.cover(at, unique_keys(plan.tables[scan.table]))
             plan.top_n = scans.top_n_skip_locked(nodes)
         elif not writes:
             is_split = in_pages and self._is_repeatable(statement["planTree"], statement["subplans"])
             plan.top_n, plan.stream = scans.top_n(statement["planTree"]), scans.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
             plan.paged_scan = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
-        plan.rounds = _rounds(plan, scans.covered)
+        plan.rounds = rounds_of(plan, scans.covered)
         self._add_projections(statement["permInfos"] or [])
 
     def _add_projections(self, permissions: list[Node]) -> None:
@@ -100,10 +102,11 @@ class GatherPlanner:
             raise BadRequest(message, sqlstate="42501")
         return table
 
-    def _add_writes(self, ids: list[str]) -> None:
+    def write_to(self, targets: list[TableDef]) -> None:
         entries, plan = self._entries, self.plan
-        tables = [each for each in closure(map(self._written, ids), entries.cascades) if each.kind == TABLE]
+        tables = [each for each in closure(targets, entries.cascades) if each.kind == TABLE]
         plan.written = [self._table_index(table) for table in tables]
+        plan.references = []
         for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
             child, parent = (self._table_index(entries.by_name[name]) for name in key.depends_on[:2])
             plan.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
@@ -127,7 +130,7 @@ class GatherPlanner:
         self.plan.sequences += [
             (without_ddl(each), counts.get(each.name, -1)) for each in found if each and each.kind == SEQUENCE
         ]
-        if any(name in _SEQUENCE_STATES for name, _ in calls):
+        if any(name in SEQUENCE_STATES for name, _ in calls):
             self.plan.sequences[:0] = [(without_ddl(each), 0) for each in loaded if each.kind == SEQUENCE]
 
     def _sequences_of_actions(self) -> list[TableDef]:
@@ -215,13 +218,13 @@ def sequence_in(node: Node, names: OidResolver) -> str:
     return ""
 
 
-def _unique_keys(stored: IndexedTable) -> list[set[int]]:
+def unique_keys(stored: IndexedTable) -> list[set[int]]:
     details = [indexes.detail_of(each) for each in stored.indexes if not each.job_id]
     unique = [each for each in details if each.is_unique and not each.condition and each.timing == IMMEDIATE]
     return [set(stored.table.primary_key), *({key.column for key in each.keys} for each in unique if each.is_lossless)]
 
 
-def _rounds(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
+def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
     """Begins with the scans that find few rows, and continues with those that their rows restrict."""
     pending, done, rounds = [at for at in range(len(plan.scans)) if at not in covered], set[int](), []
     ranks = {at: _rank(plan, at) for at in pending}

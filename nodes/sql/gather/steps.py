@@ -73,7 +73,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         """Returns None if the values are not known."""
         if equal.source is not None:
             source = self.sources.get(equal.source[0])
-            return None if source is None else [row[equal.source[1]] for row in rows.unpack(*source)]
+            return None if source is None else equal.constants + [row[equal.source[1]] for row in rows.unpack(*source)]
         if equal.array >= 0:
             values = self.values[equal.array]
             is_flat = isinstance(values, list) and not any(isinstance(each, list) for each in values)
@@ -154,6 +154,23 @@ class SameRows(msgspec.Struct, array_like=True, tag="same"):
 
     def run(self, _: object = None) -> bool:
         return rows.pack(rows.unpack(self.table, self.first)) == rows.pack(rows.unpack(self.table, self.second))
+
+
+class NewRows(msgspec.Struct, array_like=True, tag="new"):
+    """Returns whether a read has `found` rows that are not `known`."""
+
+    result_type: ClassVar[Any] = bool
+
+    table: TableDef
+    known: PackedRows
+    found: PackedRows
+
+    @property
+    def size(self) -> int:
+        return rows.cost(2 * self.known + self.found)
+
+    def run(self, _: object = None) -> bool:
+        return not SameRows(self.table, self.known, self.known + self.found).run()
 
 
 class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):

@@ -8,7 +8,7 @@ DEADLOCK_DETECTED = "40P01"
 STATEMENT_TIMEOUT = "statement timeout"
 _FIELDS = {
     "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
-    "routine": "R",
+    "routine": "R", "schema": "s", "type": "d",
 }  # fmt: skip
 
 
@@ -47,6 +47,11 @@ def error_fields(error: errors.StoreError) -> dict[str, str]:
         hint = "The transaction did not happen, and may succeed if it runs again."
         fields |= {"C": sqlstate if sqlstate == DEADLOCK_DETECTED else SERIALIZATION_FAILURE, "D": advice, "H": hint}
     return fields
+
+
+def notice_fields(severity: str, sqlstate: str, message: str, details: dict[str, str]) -> dict[str, str]:
+    fields = {"S": severity, "V": severity, "C": sqlstate, "M": message}
+    return fields | {letter: details[name] for name, letter in _FIELDS.items() if name in details}
 
 
 def _may_retry(error: errors.StoreError) -> bool:

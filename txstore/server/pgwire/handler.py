@@ -195,6 +195,8 @@ class ProtocolHandler:
         kinds = {each.kind for each in parsed}
         if len(parsed) == 1 or self._session.transactions.has_begun or len(parsed) > MAX_BATCH_STATEMENTS:
             return False
+        if any(each.tag == "DO" for each in parsed):  # it may change the schema
+            return False
         if kinds == {DDL}:
             return not any(each.is_concurrent for each in parsed)
         has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""

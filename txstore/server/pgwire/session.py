@@ -16,7 +16,7 @@ from txstore.server.pgwire import commands, notifications, session_functions, se
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand
 from txstore.server.pgwire.databases import Databases
-from txstore.server.pgwire.errors import FatalError, sql_error
+from txstore.server.pgwire.errors import FatalError, notice_fields, sql_error
 from txstore.server.pgwire.notifications import NOTIFY, NotificationHub
 from txstore.server.pgwire.portals import Portal, PreparedStatement
 from txstore.server.pgwire.retries import AutoRetry
@@ -98,9 +98,9 @@ class SqlSession:
             await self.transactions.locks.release(is_xact)
         await self.transactions.temp_schema.discard()
 
-    def _warn(self, severity: str, sqlstate: str, message: str) -> None:
-        if self.settings.wants(severity):
-            self.channel.send(messages.notice_response(severity, sqlstate, message))
+    def _warn(self, severity: str, sqlstate: str, message: str, **details: str) -> None:
+        if severity == "INFO" or self.settings.wants(severity):
+            self.channel.send(messages.notice_response(notice_fields(severity, sqlstate, message, details)))
 
     async def _apply(self, effect: effects.Effect) -> None:
         """Carries out a statement's call of pg_notify or set_config."""

@@ -237,7 +237,7 @@ def results_of(reply: Reply) -> list[Result]:
 def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = None) -> ResultSet:
     if command.tag == "SELECT":
         return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
-    is_dml = command.kind == WRITE
+    is_dml = command.kind == WRITE and command.tag not in ("DO", "CALL")
     return ResultSet(
         f"{command.tag} {result.row_count}" if is_dml else result.tag or command.tag,
         result if result.columns else None,

@@ -30,7 +30,7 @@ from txstore.errors import BadRequest, Forbidden, NotSupported, ResultsLost, Sto
 from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, READ, WRITE
 from txstore.protocol.effects import Effect
-from txstore.protocol.requests import PageRequest, Reply, Request, Result, Statement
+from txstore.protocol.requests import NOTICES, WRITES, PageRequest, Reply, Request, Result, Statement
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand, split
 from txstore.server.pgwire.errors import DEADLOCK_DETECTED, sql_error
@@ -53,7 +53,7 @@ _COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statement
 (_ANY_READ,) = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")
 _LASTING = (effects.LOCK, effects.UNLOCK, effects.NEXTVAL, effects.SETVAL)  # an error does not undo these
 Params = Sequence[str | None]
-Warn = Callable[[str, str, str], None]
+Warn = Callable[..., None]
 
 
 def clock_us() -> int:
@@ -177,6 +177,7 @@ class TransactionManager:
         block = None if is_autocommit and not self.has_begun else self.current_block()
         if block is not None:
             block.has_queried = True
+            block.has_changed_schema |= command.tag == "DO"
         if command.kind == DDL:
             return await self._change_schema(block, command, params)
         statement = self._statement(command, params)
@@ -237,6 +238,7 @@ class TransactionManager:
                 except StoreError as error:
                     done = [Effect(*each) for each in error.info.detail.get(effects.EFFECTS, ())]
                     if effects.NEEDS_LOCK not in error.info.detail:
+                        self._send_notices(error.info.detail.get(NOTICES, []))
                         await self._apply_effects(command, [each for each in done if each.kind in _LASTING])
                         raise
                     wasted_runs += await self.locks.release_unused(spared={each.name for each in done})
@@ -246,12 +248,17 @@ class TransactionManager:
                         if at == error.info.statement:
                             each.drawn = error.info.detail.get(effects.DRAWN)
                 else:
+                    self._send_notices([each for result in results for each in result.notices])
                     await self._apply_effects(command, [each for result in results for each in result.effects])
                     return results
             raise NotSupported("an advisory lock whose key differs in each run, as with random(): compute it first")
         finally:
             self.locks.busy.clear()
             await self.locks.release_unused()
+
+    def _send_notices(self, notices: list[dict[str, str]]) -> None:
+        for each in notices:
+            self.warn(**{"message": "", **each})
 
     async def _apply_effects(self, command: SqlCommand, found: list[Effect]) -> None:
         for each in found:
@@ -390,7 +397,13 @@ class TransactionManager:
         else:
             request.max_staleness_ms = int(settings[guc.STALENESS])
         request.needs_snapshot_ts = is_read_only and (block is self.block or statement.page is not None)
-        reply = await self._submit(request, [command])
+        try:
+            reply = await self._submit(request, [command])
+        except BadRequest as error:
+            if WRITES not in error.info.detail or is_read_only:
+                raise
+            statement.writes = True
+            return await self._run_one_shot(block, command._replace(kind=WRITE), statement)
         block.snapshot = block.snapshot or (reply.ts if reply.shards and request.needs_snapshot_ts else 0)
         return result_sets.results_of(reply)[0]
 
@@ -580,9 +593,11 @@ class TransactionManager:
                 block.txn.fence = self.locks.fence
                 block.txn.commit_lock_timeout_ms = self._settings.timeouts_ms[guc.LOCK_TIMEOUT]
                 reply = await block.txn.commit()
+                self._send_notices([each for result in reply.results for each in result.notices])
             self._settings.server_values[guc.LAST_TRANSACTION], block.commit_ts = reply.id, reply.commit_ts
         except StoreError as error:
             self._priority = str(error.info.detail.get("age", ""))
+            self._send_notices(error.info.detail.get(NOTICES, []))
             await self._end(block)
             block.abort_reason = error
             raise

@@ -1,0 +1,240 @@
+"""Runs a statement with functions or triggers, whose rows no plan tells in advance (decision 021).
+
+    PostgreSQL runs it on the known rows ── read what that run has looked for ── write ── check constraints
+                        ^                                  │
+                        └────── if there are new rows ─────┘
+
+*Invariant*: only a run counts that had every row which its statements could have found. All reads belong to the
+transaction, so the statement is serializable like any other. That run has no row that SKIP LOCKED only peeked at.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.core.limits import is_overflow
+from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.gathering import GROWTH, MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
+from nodes.gateway.execution.shard_reads import Fetched
+from nodes.postgres.code import CodeResult, Discovery, EvaluateCode
+from nodes.postgres.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.spilled import EvaluateSpilled
+from nodes.sql.gather.reads import ReadPlan
+from nodes.sql.gather.steps import NewRows
+from nodes.sql.plan import BLOCK, TriggerEvent
+from nodes.sql.schema import SKIP_LOCKED
+from txstore.errors import BadRequest, TooLarge
+from txstore.protocol.effects import NEXTVAL, NOTIFY, SETVAL
+from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, WRITES, Result
+
+FIRST_TIMEOUT_MS = 1_000
+MAX_NARROW_RUNS = 16  # that find new rows; later ones read whole tables
+SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more than its LIMIT
+
+_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_NOTICES = Result.__struct_fields__.index("notices")
+
+
+class CodeExecutor(SpillingExecutor):
+    """Runs the statement of `parent`, or fires the `events` of deferred triggers in its place."""
+
+    def __init__(self, parent: GatherExecutor, events: list[TriggerEvent]) -> None:
+        super().__init__(parent)
+        access = self._reads.access
+        modes = access.modes if isinstance(access, LockingAccess) else {}
+        self._discovery = Discovery(self._bound.kind == BLOCK, modes, events, FIRST_TIMEOUT_MS)
+        self._rows: list[dict[bytes, None]] = [{} for _ in self._plan.tables]
+        self._is_spilled = self._has_new_rows = False
+        self._narrow_runs = 0
+        self.replay: list[str] = []  # see blocks.py
+        self._known: set[bytes] = set()  # `Discovery.known` before the last run
+        self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all
+
+    async def _run_at_any_size(self) -> GatherResult:
+        try:
+            work = self._work(True, self._bound.is_explained, b"")
+            has_files = False
+            while True:
+                run = await self._run_once(work)
+                has_files = has_files or run.found.spooled_pages > 0
+                if not await self._needs_another(run):
+                    if work.spool is not None and not has_files:
+                        self._spools.pop()
+                    return await self._finish(run)
+        finally:
+            if self._is_spilled:
+                self._gateway.spool.delete(self._directory)
+
+    async def _run_once(self, work: EvaluateGathered) -> CodeResult:
+        with self._inherit_priority():
+            ranges = await self._sequence_ranges()
+        rows = [list(each) for each in self._rows]
+        for at, (_, peeked) in self._discovery.peeked.items():
+            rows[at] = peeked + rows[at]  # the later version of a row counts
+        gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
+        work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
+        task = EvaluateCode(EvaluateSpilled(work, self._files, self._directory), self._is_spilled, self._discovery)
+        run: CodeResult = await self._reads.compute(task)
+        if run.found.is_stale:
+            raise StalePlan(0)
+        if (run.plan.sequences, run.plan.sets_sequences) != (self._plan.sequences, self._plan.sets_sequences):
+            self._gathered.unused, self._ranges = {**(self._gathered.unused or {}), **ranges.blocks()}, None
+        self._plan = self._gathered.plan = run.plan
+        self._gathered.entries, self._discovery = run.entries, run.discovery
+        self._reads.rely_on([(id, version) for _, id, version in run.entries])
+        for _ in run.plan.tables[len(self._rows) :]:
+            self._rows.append({})
+            self._files.append([])
+        return run
+
+    async def _needs_another(self, run: CodeResult) -> bool:
+        """Values of sequences are taken last, so that a run on too few rows uses up none."""
+        found, discovery = run.found, self._discovery
+        self._require_writing(run.writes_at_once)
+        if await self._read_more(run) or not run.is_complete:
+            return True
+        if run.has_timed_out:
+            discovery.timeout_ms = min(discovery.timeout_ms * GROWTH**2, MAX_TIMEOUT_MS)
+            return True
+        if found.error is not None and is_overflow(found.error) and not self._is_spilled:
+            self._is_spilled = True
+            return True
+        notifies = any(each.kind == NOTIFY for each in found.effects)
+        self._require_writing(run.writes or (notifies and not self._gathered.session))
+        if self._end_peeking():
+            return True
+        with self._inherit_priority():
+            ranges = await self._sequence_ranges()
+            return not discovery.is_replayed and await ranges.extend_if_exhausted(found.seq_states)
+
+    def _require_writing(self, writes: bool) -> None:
+        if writes and self._bound.reads_only and not self._bound.is_explained:
+            message = "cannot write or lock rows in a read-only transaction"
+            raise BadRequest(message, sqlstate="25006", detail={WRITES: True})
+
+    def _end_peeking(self) -> bool:
+        """Returns whether SKIP LOCKED needs another run: with all free rows, or with only those that it has locked."""
+        discovery, wanted = self._discovery, self._wanted
+        self._wanted = {}
+        if any(count > 0 or table not in discovery.peeked for table, count in wanted.items()):
+            discovery.peeks_all = True
+            return True
+        peeked, discovery.peeked = discovery.peeked, {}
+        return bool(peeked)
+
+    async def _finish(self, run: CodeResult) -> GatherResult:
+        found, access = run.found, self._reads.access
+        if self._discovery.is_replayed:
+            found.seq_states = []
+            found.effects = [each for each in found.effects if each.kind not in (NEXTVAL, SETVAL, NOTIFY)]
+        if found.error is not None and run.notices:
+            found.error.detail[NOTICES] = run.notices
+        with self._inherit_priority():
+            await self._conclude(found, await self._sequence_ranges())
+        await self._write(found)
+        if run.events and isinstance(access, LockingAccess):
+            access.defer_events(run.events, self._gathered)
+        self.replay = run.replay
+        found.result = with_notices(found.result, run.notices) if run.notices else found.result
+        return found
+
+    # -- reading
+
+    async def _read_more(self, run: CodeResult) -> bool:
+        """Returns whether the run has missed rows. If SKIP LOCKED has chosen a row in vain, it reads nothing for it."""
+        self._has_new_rows = False
+        if run.chosen and not await self._lock_peeked(run.chosen):
+            self._discovery.known = self._known
+            return True
+        self._known = self._discovery.known
+        found: dict[int, Fetched] = {}
+        for scans in self._plan.rounds:
+            plans = [await self._read_plan(at, found) for at in scans]
+            for at, fetched in zip(scans, await self._add_rows(plans), strict=True):
+                if fetched is not None:
+                    found[at] = fetched
+                    self._add_peeked(at, fetched)
+        await self._add_rows(run.found.dependent_reads)
+        for id in run.found.needed_tables:
+            await self._spill_whole(self._position(id))
+        self._narrow_runs += int(self._has_new_rows)
+        self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
+        return self._has_new_rows or bool(run.chosen)
+
+    async def _read_plan(self, at: int, found: dict[int, Fetched]) -> ReadPlan:
+        locate = self._locate(at, found)
+        locate.limit += SPARE_ROWS if locate.limit and locate.context.peeks else 0
+        plan: ReadPlan = await self._reads.compute(locate)
+        return plan
+
+    async def _lock_peeked(self, plans: list[ReadPlan]) -> bool:
+        """Returns whether it has got any row."""
+        total = 0
+        for plan, fetched in zip(plans, await self._add_rows(plans), strict=True):
+            count = 0 if fetched is None else len(fetched.packed)
+            total += count
+            if (table := self._position(plan.table.id)) in self._wanted:
+                self._wanted[table] -= count
+        return total > 0
+
+    def _add_peeked(self, at: int, fetched: Fetched) -> None:
+        scan, peeked = self._plan.scans[at], self._discovery.peeked
+        if scan.wait == SKIP_LOCKED and fetched.packed and scan.table not in self._complete:
+            peeked[scan.table] = scan, (peeked[scan.table][1] if scan.table in peeked else []) + fetched.packed
+            self._has_new_rows = True
+            if fetched.is_truncated:
+                self._wanted[scan.table] = scan.first_count
+
+    async def _add_rows(self, plans: list[ReadPlan]) -> list[Fetched | None]:
+        """Returns None for a read whose whole table is in temporary files."""
+        tables = [self._position(each.table.id) for each in plans]
+        wanted = [at for at, table in enumerate(tables) if table not in self._complete]
+        found = await self._try_fetch([plans[at] for at in wanted])
+        if found is None and len(plans) > 1:
+            return [(await self._add_rows([each]))[0] for each in plans]
+        if found is None:
+            await self._spill_whole(tables[0])
+            return [None]
+        by_plan = dict(zip(wanted, found, strict=True))
+        for table in dict.fromkeys(tables):
+            own = [each for at, each in by_plan.items() if tables[at] == table and not plans[at].context.peeks]
+            await self._keep(table, [packed for each in own for packed in each.packed])
+        return [by_plan.get(at) for at in range(len(plans))]
+
+    async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
+        try:
+            return await self._reads.fetch(plans)
+        except TooLarge as error:
+            if not is_overflow(error.info):
+                raise
+        return None
+
+    async def _keep(self, table: int, packed: list[bytes]) -> None:
+        rows = self._rows[table]
+        packed = [each for each in dict.fromkeys(packed) if each not in rows]
+        if sum(map(len, packed)) + sum([sum(map(len, each)) for each in self._rows]) > MAX_UNSPILLED_BYTES:
+            await self._spill_whole(table)
+        elif packed and (
+            not rows or await self._reads.compute(NewRows(self._plan.tables[table].table, [*rows], packed))
+        ):
+            rows.update(dict.fromkeys(packed))
+            self._has_new_rows = True
+
+    async def _spill_whole(self, table: int) -> None:
+        if table not in self._complete:
+            self._is_spilled = self._has_new_rows = True
+            self._rows[table].clear()
+            self._discovery.peeked.pop(table, None)
+            await self._spill_table(table)
+
+    def _position(self, id: int) -> int:
+        return [each.table.id for each in self._plan.tables].index(id)
+
+
+def with_notices(result: Result | msgspec.Raw, notices: list[dict[str, str]]) -> msgspec.Raw:
+    """Does not decode the rows of an encoded Result."""
+    fields = _split(msgspec.msgpack.encode(result))
+    fields[_NOTICES] = msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.decode(fields[_NOTICES]) + notices))
+    return msgspec.Raw(msgspec.msgpack.encode(fields))

@@ -1,0 +1,410 @@
+"""Runs a statement with functions or triggers once, and finds out what that run depended on (decision 021).
+
+It works like evaluation.py or spilled.py, on the rows that are known so far. The plan has no scans beforehand. It gets
+its tables, scans and sequences from what PostgreSQL reports (recorder.py), and the gateway repeats the run with them.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from typing import Any, ClassVar, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.core.engine import Evaluator
+from nodes.postgres import loader
+from nodes.postgres.analysis import refuse_physical
+from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
+from nodes.postgres.context import enter_sql, leave_sql
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes
+from nodes.postgres.recorder import NEXTVAL, SETVAL, BlockRecorder, EventRecorder, Recorder
+from nodes.postgres.sandbox import Sandbox, relations_in
+from nodes.postgres.spilled import EvaluateSpilled, SpilledEvaluation
+from nodes.postgres.worker import with_database
+from nodes.sql import routines, text, tree
+from nodes.sql.gather import changes, rows
+from nodes.sql.gather.constraints import is_deferred, sides_of
+from nodes.sql.gather.indexes import detail_of
+from nodes.sql.gather.nested import NestedPlanner
+from nodes.sql.gather.planner import INSERT, SEQUENCE_STATES, without_ddl
+from nodes.sql.gather.reads import ReadPlan
+from nodes.sql.gather.rows import PackedRows
+from nodes.sql.plan import GatherPlan, Scan, TriggerEvent
+from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.schema import DEFERRABLE, DEFERRED, ROUTINES, SEQUENCE, TRIGGER, VIEW, TableDef
+from nodes.sql.tree import Node
+from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.limits import MAX_ROW_BYTES
+
+MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
+_SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
+_FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')
+
+
+class Discovery(msgspec.Struct, array_like=True):
+    """Holds what the runs of one statement pass on to each other, besides its plan and its rows."""
+
+    is_block: bool  # it is a DO
+    modes: dict[str, bool]  # see `is_deferred`
+    events: list[TriggerEvent]  # if there are any, it fires these instead of running its text
+    timeout_ms: int  # missing rows can make a loop endless
+    known: set[bytes] = set()  # the hashes of the scans that were read
+    exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
+    peeked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
+    peeks_all: bool = False
+    reads_whole_tables: bool = False
+    is_replayed: bool = False  # the last run of the block has changed the schema
+    has_run_ddl: bool = False  # any run has; DDL must not meet the CHECKs that report rows
+
+
+class CodeResult(msgspec.Struct, array_like=True):
+    """The run counts if it `is_complete`, and if neither the scans of `plan` nor its dependent reads find new rows.
+    `chosen` locks the rows that SKIP LOCKED has chosen. If it `writes_at_once`, no missing row has caused that."""
+
+    found: GatherResult
+    plan: GatherPlan
+    entries: list[tuple[str, int, int]]
+    discovery: Discovery
+    is_complete: bool = True
+    has_timed_out: bool = False
+    writes: bool = False
+    writes_at_once: bool = False
+    chosen: list[ReadPlan] = []
+    events: list[TriggerEvent] = []
+    replay: list[str] = []
+    notices: list[dict[str, str]] = []
+
+
+class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
+    """Unless it `is_spilled`, only the `work` of `task` counts."""
+
+    result_type: ClassVar[Any] = CodeResult
+
+    task: EvaluateSpilled
+    is_spilled: bool
+    discovery: Discovery
+
+    def run(self, evaluator: Evaluator) -> CodeResult:
+        work = self.task.work
+        return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context)
+
+    def _run(self, database: EmbeddedDatabase) -> CodeResult:
+        run = _SpilledRun(database, self.task) if self.is_spilled else _Run(database, self.task.work)
+        return run.discover(replace(self.discovery), self.is_spilled)
+
+
+class _Run(Evaluation):
+    def discover(self, discovery: Discovery, is_spilled: bool) -> CodeResult:
+        database, plan = self._database, self._plan
+        self._discovery = discovery
+        self._is_large = is_spilled or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
+        self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
+        self._before: list[Result] = []
+        self._locked_ids: list[str] | None = None  # until the statement has run
+        self._written = [] if discovery.is_replayed else self._written
+        if not all(database.entries.table(each.trigger) for each in discovery.events):
+            return outcome
+        database.connection.watch()
+        database.is_changing = discovery.is_block
+        self._recorder = Recorder()
+        if discovery.is_block:
+            notify = database.connection.rows("SELECT 'pg_catalog.pg_notify'::regproc::oid")[0]
+            has_rows = is_spilled or any(self._rows)
+            self._recorder = BlockRecorder({*NEXTVAL, *SETVAL, *notify}, discovery.is_replayed, has_rows)
+        outcome.found = self.run()
+        outcome.notices = self._recorder.notices
+        if self._locked_ids is not None and database.connection.is_open:
+            _Dependencies(database, self._work, self._recorder, outcome, self._code).add(self._locked_ids, self._before)
+        return outcome
+
+    # -- before the statement
+
+    def _load(self, entries: list[TableDef]) -> None:
+        """Dynamic SQL and queries of the catalogs may need any entry."""
+        database, known = self._database, self._database.entries
+        names = {*self._discovery.exact_keys, *[each.trigger for each in self._discovery.events]}
+        own = [known.by_name[each] for each in {*names, *[name for name, _, _ in self._work.gathered.entries]}]
+        reached = database.with_named([*own, *known.mentioned(text.identifiers_in(self._plan.sql))])
+        self._code = [each for each in reached if each.kind in ROUTINES]
+        words = set[str]().union(*[routines.names_in(each.script) for each in self._code])
+        is_open = self._discovery.is_block or "execute" in words or database.reads_catalogs(words, reached)
+        database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if is_open else ())])
+        self._ids = {each.name: id for id, each in database.objects().items()}
+        self._deferred, self._immediate = self._constraint_triggers()
+
+    def _constraint_triggers(self) -> tuple[list[str], list[str]]:
+        """Returns the ids of the deferrable triggers that are deferred now, and those of the others."""
+        database, discovery = self._database, self._discovery
+        parts = [part for at in self._plan.written for part in database.entries.parts(self._plan.tables[at].table)]
+        names = {self._ids[each.name]: each.name for each in parts if each.kind == TRIGGER}
+        query = f"SELECT oid, tginitdeferred FROM pg_trigger WHERE tgdeferrable AND oid = ANY({_ids(list(names))})"
+        fired, deferred, immediate = {each.trigger for each in discovery.events}, list[str](), list[str]()
+        for id, initially in database.connection.rows(query) if names else ():
+            waits = is_deferred(discovery.modes, names[id], DEFERRED if initially == "t" else DEFERRABLE)
+            (deferred if waits or names[id] in fired else immediate).append(id)
+        return deferred, immediate
+
+    def _begin_sql(self) -> str:
+        """A CHECK sees each row that the statement tries to write, before the indexes do."""
+        script = [super()._begin_sql()]
+        for at in () if self._discovery.has_run_ddl else self._plan.written:
+            report = f"txstore_version({at}, ROW({', '.join(_reported_items(self._plan, at))}))"
+            check = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
+            script.append(
+                f'ALTER TABLE {self._plan.tables[at].table.sql_name} ADD CONSTRAINT "~" CHECK ({check}) NOT VALID'
+            )
+        return "; ".join(script)
+
+    def _session_sql(self) -> str:
+        discovery, script = self._discovery, []
+        if events := [(self._ids[each.trigger], each.role, each.old, each.new) for each in discovery.events]:
+            encoded = quote_literal(msgspec.json.encode(events).decode())
+            script.append(f"CALL txstore_queue_events({_ids(list({each[0] for each in events}))}, {encoded})")
+        if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
+            script.append(f"CALL txstore_make_immediate({_ids(immediate)})")
+        return "; ".join([*script, super()._session_sql()])
+
+    def _firing_sql(self) -> str:
+        names = {f"txstore_{self._ids[each.trigger]}" for each in self._discovery.events}
+        query = (
+            f"SELECT connamespace::regnamespace, conname FROM pg_constraint WHERE conname = ANY({_ids(list(names))})"
+        )
+        qualified = self._aside(query)
+        return f"SET CONSTRAINTS {', '.join(map('.'.join, qualified))} IMMEDIATE"
+
+    # -- the statement
+
+    def _execute(self, before: list[Result]) -> GatherResult:
+        self._before = before
+        return super()._execute(before)
+
+    def _result(self, sql: str) -> GatherResult:
+        connection, discovery = self._database.connection, self._discovery
+        sql = self._firing_sql() if discovery.events else sql
+        free = self._select_all(list(discovery.peeked), "")
+        settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._is_large else ["indexscan"]))}
+        settings |= {"debug_print_plan": "on", "plan_cache_mode": "force_custom_plan"}
+        settings |= {"statement_timeout": str(discovery.timeout_ms)}
+        script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
+        connection.run("; ".join(["SET LOCAL txstore.recorded = 0; SAVEPOINT code", *script]))
+        connection.sandbox, begun, ending = self._recorder, time.monotonic(), "ROLLBACK TO code"
+        try:
+            found = super()._result(sql)
+            ending = "; ".join([f"SET LOCAL {name} TO DEFAULT" for name in reversed(settings)])
+        finally:
+            connection.sandbox = Sandbox()
+            self._outcome.has_timed_out = time.monotonic() - begun >= discovery.timeout_ms / 1000
+            if connection.is_open:
+                self._end_code(ending, free)
+        if isinstance(self._recorder, BlockRecorder) and self._recorder.changes_schema:
+            self._written = []
+            self._outcome.replay = self._recorder.replay(int(connection.rows("SHOW txstore.recorded")[0][0]))
+        elif self._deferred and self._written:
+            self._capture_events()
+        return found
+
+    # -- after the statement
+
+    def _end_code(self, ending: str, free: list[Result]) -> None:
+        connection = self._database.connection
+        try:
+            connection.run(f"{ending}; DISCARD PLANS")
+        except StoreError:  # the sandbox relies on it
+            connection.close()
+            raise
+        self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
+        peeked, self._discovery.peeked = self._discovery.peeked, {}
+        touched = {} if self._recorder.changes_schema else self._touched(list(peeked), free)
+        for at, (scan, packed) in peeked.items():
+            table = self._plan.tables[at].table
+            candidates = {rows.key_of(table, row): row for row in rows.unpack(table, packed)}
+            keys = [rows.key_of(table, row) for row in rows.unpack(table, [touched[at]] if at in touched else packed)]
+            if chosen := [key for key in keys if candidates.pop(key, None) is not None]:
+                self._outcome.chosen.append(self._locking_read(scan, chosen))
+            if candidates:
+                self._discovery.peeked[at] = scan, [rows.pack(list(candidates.values()))]
+
+    def _aside(self, script: str) -> list[list[str]]:
+        """Runs our own query between `enter` and `leave`."""
+        database, times = self._database, self._plan.times
+        return database.connection.rows(f"{leave_sql(database, times)}; {script}; {enter_sql(database, times)}")
+
+    def _capture_events(self) -> None:
+        database, recorder = self._database, EventRecorder()
+        database.connection.sandbox = recorder
+        try:
+            self._aside(f"CALL txstore_capture_events({_ids(self._deferred)}); SELECT")
+        finally:
+            database.connection.sandbox = Sandbox()
+        if sum(map(len, recorder.events)) > MAX_EVENT_BYTES:
+            raise TooLarge(f"a statement defers triggers for over {MAX_EVENT_BYTES >> 20} MiB of rows: split it")
+        for id, role, old, new in map(msgspec.json.decode, recorder.events):
+            trigger = database.objects()[id]
+            self._outcome.events.append(TriggerEvent(trigger.name, trigger.table, role, old, new))
+
+    def _roll_back(self, filled: dict[str, int]) -> None:
+        for each in self._discovery.events:
+            name = self._database.entries.by_name[each.table].sql_name
+            filled[name] = filled.get(name, 0) + 2
+        for at in self._plan.written:
+            filled[self._plan.tables[at].table.sql_name] += len(self._recorder.versions or ())
+        self._database.count_dead_entries(len(self._plan.written) + 10 * self._recorder.changes_schema)
+        super()._roll_back(filled)
+
+
+class _SpilledRun(_Run, SpilledEvaluation):
+    pass
+
+
+class _Dependencies:
+    """Completes the `outcome` of a run, which may have called the routines `code`. Raises the error for the client."""
+
+    def __init__(
+        self,
+        database: EmbeddedDatabase,
+        work: EvaluateGathered,
+        recorder: Recorder,
+        outcome: CodeResult,
+        code: list[TableDef],
+    ) -> None:
+        self._database, self._work, self._recorder, self._outcome = database, work, recorder, outcome
+        self._plan, self._discovery, self._code = outcome.plan, outcome.discovery, code
+        self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database)
+        scripts = [self._plan.sql, *[each.script for each in code]]
+        self._catches = any(routines.may_catch_violations(database.entries, each) for each in scripts)
+
+    def add(self, locked_ids: list[str], before: list[Result]) -> None:
+        planner, outcome, discovery = self._planner, self._outcome, self._discovery
+        statements, versions = self._statements(), self._versions()
+        planner.known, planner.peeks_all = set(discovery.known), discovery.peeks_all
+        planner.versions = None if versions is None else {at: [e.row for e in each] for at, each in versions.items()}
+        planner.add_writes([statement for statement, _ in statements])
+        for statement, is_exact in statements:
+            planner.add_scans(statement, is_exact and not discovery.reads_whole_tables)
+        planner.finish()
+        self._add_sequences(locked_ids)
+        assumed = _assumptions(self._plan, discovery)
+        discovery.exact_keys = discovery.exact_keys | self._exact_keys()
+        discovery.is_replayed = self._recorder.changes_schema
+        self._add_conflicts(versions, before)
+        discovery.has_run_ddl |= discovery.is_replayed
+        outcome.plan, outcome.is_complete = planner.plan, assumed == _assumptions(planner.plan, discovery)
+        writes = [bool(each["resultRelations"] or each["rowMarks"]) for each, _ in statements]
+        outcome.writes = any(writes) or bool(self._recorder.functions & (NEXTVAL | SETVAL))
+        outcome.writes_at_once, discovery.known = any(writes[:1]), planner.known
+        self._add_entries()
+
+    def _statements(self) -> list[tuple[Node, bool]]:
+        """Nothing is read or locked for a statement that PostgreSQL has planned, and then denied."""
+        database, error, plans = self._database, self._outcome.found.error, list(self._recorder.plans.items())
+        for printed in self._recorder.physical:
+            refuse_physical(database, tree.parse(printed, is_wrapped=False))
+        if plans and error is not None and error.sqlstate == "42501":
+            used = filter(None, map(database.entry_of, relations_in(plans[-1][0])))
+            if error.message in [f"permission denied for {each.kind} {each.short_name}" for each in used]:
+                plans.pop()
+        return [(tree.parse(printed, is_wrapped=False), is_exact) for printed, is_exact in plans]
+
+    def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
+        """Returns None if they are unknown. A row may be unreadable, because it has not passed all checks yet."""
+        reported, found = self._recorder.versions, {}
+        if reported is None or self._discovery.has_run_ddl or self._discovery.reads_whole_tables:
+            return None
+        for at in self._plan.written:
+            stored, records = self._plan.tables[at], [record for table, record in reported if table == str(at)]
+            result = cast("Result", _Records(records, len(_reported_items(self._plan, at))))
+            try:
+                found[at] = loader.parse_rows(result, stored.table, stored.indexes, set())
+            except (StoreError, ValueError, LookupError):
+                return None
+            if stored.table.has_hidden_key:
+                loader.assign_hidden_keys(stored.table, found[at], b"")
+        return found
+
+    def _add_sequences(self, locked_ids: list[str]) -> None:
+        database, plan, functions = self._database, self._planner.plan, self._recorder.functions
+        used = [without_ddl(each) for id in locked_ids if (each := database.entry_of(id)) and each.kind == SEQUENCE]
+        samples = any(database.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
+        sampled = [*self._planner.sampled.values(), *(used if samples or self._recorder.changes_schema else ())]
+        counts = dict.fromkeys([*plan.sequences, *[(each, 0) for each in sampled], *[(each, -1) for each in used]])
+        plan.sequences = sorted(counts, key=lambda each: -each[1])
+        plan.sets_sequences |= bool(functions & SETVAL)
+        if plan.sets_sequences and functions & NEXTVAL and not self._recorder.changes_schema:
+            raise NotSupported("setval and nextval in one statement")
+
+    def _exact_keys(self) -> set[str]:
+        """A check after the whole statement is too late if a handler or a later write could mend the violation."""
+        found, operations = set(), self._planner.operations
+        for each in () if self._work.gathered.is_restore else self._planner.plan.references:
+            count = sum([len(operations.get(at, ())) for at in {each.child, each.parent}])
+            is_immediate = not is_deferred(self._discovery.modes, each.key.name, each.detail.timing)
+            if count > (0 if self._catches else 1) and is_immediate and not each.may_have_orphans:
+                found.add(each.key.name)
+        return found
+
+    def _add_conflicts(self, versions: dict[int, list[loader.FetchedRow]] | None, before: list[Result]) -> None:
+        """No plan shows the rows that a unique index would find."""
+        planner, found, context = self._planner, self._outcome.found, self._work.context
+        if versions is None:  # the engine refuses the duplicates that remain at the end
+            for at, operations in planner.operations.items():
+                if self._catches or planner.has_upserts or operations != {INSERT}:
+                    planner.add_table(at)
+            return
+        plan, plans = replace(self._plan, resolves_conflicts=True), list[ReadPlan]()
+        for number, (at, new) in enumerate(versions.items()):
+            stored = plan.tables[at]
+            is_comparable = new and before and not stored.table.has_hidden_key
+            old = loader.parse_rows(before[number], stored.table, stored.indexes, set()) if is_comparable else []
+            deltas, keys = as_changes(stored, old, new), {rows.key_of(stored.table, each.row) for each in old}
+            deltas[stored.table.id].added = [e.row for e in new if rows.key_of(stored.table, e.row) not in keys]
+            plans += changes.conflict_reads(context, plan, stored, deltas)
+        for each in [each for each in plan.references if each.key.name in self._discovery.exact_keys and found.error]:
+            child, parent = sides_of(each.detail, plan.tables[each.child], plan.tables[each.parent])
+            wanted = {child.key_in(version.row) for version in versions.get(each.child, ())}
+            plans.append(parent.find(context, [key for key in wanted if None not in key]))
+        found.dependent_reads, found.needed_tables = [each for each in plans if each.parts], set()
+
+    def _add_entries(self) -> None:
+        outcome, ids = self._outcome, {id for printed in self._recorder.plans for id in relations_in(printed)}
+        used = [*[each.table for each in outcome.plan.tables], *[each for each, _ in outcome.plan.sequences]]
+        used += [each for id in sorted(ids) if (each := self._database.entry_of(id)) and each.kind == VIEW]
+        for each in [each for each in used if each.name.startswith(RESERVED_PREFIX)]:
+            raise BadRequest(f"permission denied for table {each.name}", sqlstate="42501")
+        outcome.entries = list(dict.fromkeys(outcome.entries + [(e.name, e.id, e.version) for e in used + self._code]))
+
+
+def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
+    """Returns what a run must know before it begins."""
+    return plan.written, plan.sequences, plan.sets_sequences, discovery.exact_keys, discovery.is_replayed
+
+
+class _Records:
+    """Shows the texts of records as a result of libpq."""
+
+    def __init__(self, records: list[str], width: int) -> None:
+        self._rows = [_FIELD.findall(f"{each[1:-1]},") for each in records]
+        self.ntuples, self.nfields = len(records), width
+
+    def get_value(self, row: int, column: int) -> bytes | None:
+        field: str = self._rows[row][column]
+        if field.startswith('"'):
+            return field[1:-1].replace('""', '"').replace("\\\\", "\\").encode()
+        return field.encode() or None
+
+
+def _reported_items(plan: GatherPlan, at: int) -> list[str]:
+    """Leaves out the ctid, and the values by which no row is looked up."""
+    table, items = plan.tables[at].table, loader.selected_items(plan.tables[at].table, plan.tables[at].indexes)
+    keys = {column for each in plan.references if each.child == at for column in each.detail.columns}
+    keys |= {column for each in plan.tables[at].indexes for column in detail_of(each).columns}
+    for number, column in enumerate(table.visible, 1):
+        if column not in keys and table.columns[column].type in ("JSON", "JSONB", "TSVECTOR", "XML"):
+            items[number] = "NULL::text"
+    return ["0", *items[1:]]
+
+
+def _ids(ids: list[str]) -> str:
+    return f"'{{{','.join(ids)}}}'"

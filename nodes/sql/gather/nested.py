@@ -1,0 +1,207 @@
+"""Finds the rows that one run of users' code depends on, from the plans of all its statements (decision 021).
+
+scans.py has the rules for one statement. But a statement also sees what earlier ones have written, so two more apply:
+
+6. A join also needs the partners of the rows that the run has written.
+7. The first rows of a table are enough only if the run neither updates nor deletes any of its rows.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.sql import tree
+from nodes.sql.catalog import Catalog
+from nodes.sql.gather import indexes, reads
+from nodes.sql.gather.planner import INSERT, GatherPlanner, rounds_of, unique_keys, without_ddl
+from nodes.sql.gather.rows import Row
+from nodes.sql.gather.scans import ScanCollector
+from nodes.sql.gather.steps import ComputeValues
+from nodes.sql.plan import EqualityFilter, GatherPlan, Scan, TopN
+from nodes.sql.pushdown import operators
+from nodes.sql.pushdown.expressions import OidResolver, conjuncts
+from nodes.sql.schema import SEQUENCE, SKIP_LOCKED, TABLE, WAIT, TableDef
+from nodes.sql.tree import Node
+from txstore.errors import NotSupported
+
+MAX_SEPARATE = 8  # more lookups of one kind are merged into one
+MAX_SCANS = 400  # the tables of further ones are read whole
+MAX_FIRST_ROWS = 1_000
+_TIMES = {"1082", "1114", "1184"}  # the ids of the types whose functions may depend on settings
+_UPSERT = "2"  # PostgreSQL's OnConflictAction
+
+
+class NestedPlanner(GatherPlanner):
+    """Extends a copy of `plan` by the tables that the statements use, which keep their positions. Its scans are those
+    of the statements whose hashes are not `known`. `operations` says how each table is written, and `sampled` has the
+    sequences whose states are read."""
+
+    def __init__(
+        self, plan: GatherPlan, entries: Catalog, entry_of: Callable[[str], TableDef | None], names: OidResolver
+    ) -> None:
+        super().__init__(replace(plan, tables=list(plan.tables), scans=[], rounds=[]), entries, entry_of, names)
+        self._positions = {each.table.name: at for at, each in enumerate(plan.tables)}
+        self.known: set[bytes] = set()
+        self.versions: dict[int, list[Row]] | None = None  # all rows that the run has written, if they are known
+        self.peeks_all = self.has_upserts = False
+        self.operations: dict[int, set[str]] = {}
+        self.sampled: dict[str, TableDef] = {}
+        self._lookups: dict[tuple[object, ...], list[Scan]] = {}
+
+    def add_writes(self, statements: list[Node]) -> None:
+        """Call it before `add_scans`. Raises BadRequest."""
+        for statement in statements:
+            for node in [statement["planTree"], *(statement["subplans"] or ())]:
+                if node and node[""] == "MODIFYTABLE":
+                    table = self._entry_of(statement["rtable"][int(node["nominalRelation"]) - 1]["relid"])
+                    if table is not None and table.kind == TABLE:
+                        operations = self.operations.setdefault(self._table_index(table), set())
+                        operations |= {
+                            node["operation"],
+                            _UPSERT if node["onConflictAction"] == _UPSERT else node["operation"],
+                        }
+                        self.has_upserts = self.has_upserts or node["onConflictAction"] != "0"
+        self.write_to([self.plan.tables[at].table for at in [*self.plan.written, *self.operations]])
+
+    def _scanned(self, id: str) -> tuple[int, TableDef] | None:
+        entry = self._entry_of(id)
+        if entry is not None and entry.kind == SEQUENCE:
+            self.sampled[entry.name] = without_ddl(entry)
+        return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
+
+    def add_scans(self, statement: Node, is_exact: bool) -> None:
+        nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
+        if not is_exact or len(self.plan.scans) > MAX_SCANS:
+            for node in [each for each in nodes if each.get("scanrelid", "0") != "0"]:
+                if found := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
+                    self.add_table(found[0], bool(statement["rowMarks"]))
+            return
+        is_plain = False not in [self._normalize(node) for node in nodes]
+        collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
+        collector.collect()
+        scans = collector.scans
+        if is_plain and len(scans) == 1:
+            self._limit(collector, statement["planTree"])
+        for scan in [each for each in scans if self.operations.get(each.table, {INSERT}) != {INSERT}]:
+            scan.first_by = None
+        self._skip_locked(collector, nodes if is_plain else [])
+        for scan in scans:
+            scan.equal = [widened for each in scan.equal if (widened := self._with_written(scans, each))]
+        if len(scans) == 1 and _is_lookup(scans[0]):
+            kind = scans[0].table, scans[0].writes, scans[0].row_mode, *[each.compared for each in scans[0].equal]
+            self._lookups.setdefault(kind, []).extend(scans if self._is_new(scans) else ())
+        elif self._is_new(scans):
+            self._append(scans, collector.covered)
+
+    def add_table(self, table: int, locks: bool = False) -> None:
+        if self._is_new(scans := [Scan(table, writes=locks or table in self.operations)]):
+            self._append(scans, set())
+
+    def finish(self) -> None:
+        for scans in self._lookups.values():
+            for each in scans if len(scans) <= MAX_SEPARATE else [_merged(scans)]:
+                self._append([each], set())
+
+    def _is_new(self, scans: list[Scan]) -> bool:
+        count = len(self.known)
+        self.known.add(hashlib.blake2b(msgspec.msgpack.encode(scans), digest_size=16).digest())
+        return len(self.known) > count
+
+    def _append(self, scans: list[Scan], covered: set[int]) -> None:
+        plan, offset = self.plan, len(self.plan.scans)
+        for number, members in enumerate(rounds_of(replace(plan, scans=scans), covered)):
+            plan.rounds += [[]] if number == len(plan.rounds) else []
+            plan.rounds[number] += [offset + at for at in members]
+        for equal in [each for scan in scans for each in scan.equal]:
+            equal.source = equal.source and (offset + equal.source[0], equal.source[1])
+        plan.scans += scans
+
+    def _normalize(self, node: Node) -> bool:
+        """Gives a node the form that scans.py knows. Returns False if that loses an order or a condition."""
+        kind, conditions = node[""], [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
+        if kind == "PARAM" and node["paramkind"] == "0":
+            node[""] = "VARIABLE"  # it is no parameter of the client
+        if kind not in ("SEQSCAN", "INDEXSCAN"):
+            return kind != "INDEXONLYSCAN"
+        node[""], node["qual"] = "SEQSCAN", [self._without_settings(each) for each in conditions]
+        node["indexqual"] = node["indexqualorig"] = None
+        return kind == "SEQSCAN"
+
+    def _without_settings(self, condition: Node) -> Node:
+        """Code may have changed the time zone or the DateStyle, so the shards must not compute with times."""
+        nodes = list(tree.walk(condition))
+        has_times = any(
+            each.get(name) in _TIMES for each in nodes for name in ("vartype", "consttype", "funcresulttype")
+        )
+        computes = has_times and any(
+            self._names.operator(each["opno"]) not in operators.COMPARISONS
+            if each[""] == "OPEXPR"
+            else each[""] == "COERCEVIAIO" or (each[""] == "FUNCEXPR" and each["args"])
+            for each in nodes
+        )
+        return {"": "OPAQUE", "arg": condition} if computes else condition
+
+    def _with_written(self, scans: list[Scan], equal: EqualityFilter) -> EqualityFilter | None:
+        if equal.source is None or (table := scans[equal.source[0]].table) not in self.operations:
+            return equal
+        if self.versions is None:
+            return None
+        return replace(
+            equal, constants=list(dict.fromkeys(row[equal.source[1]] for row in self.versions.get(table, ())))
+        )
+
+    def _limit(self, collector: ScanCollector, top: Node) -> None:
+        """A LIMIT needs only the first rows, if the shards apply the whole condition before they count."""
+        (scan,), node = collector.scans, top["lefttree"] if top[""] == "LIMIT" else None
+        while node and node[""] in ("SORT", "LOCKROWS"):
+            node = node["lefttree"]
+        if not node or node[""] != "SEQSCAN" or scan.wait == SKIP_LOCKED or not (top_n := collector.top_n(top)):
+            return
+        fixed = {each.compared for each in scan.equal}
+        row_filter = reads.RowFilter(
+            [([each], [(None,)]) for each in fixed], scan.conjuncts, order=top_n.order, limit=1
+        )
+        index = reads.best_index(self.plan.tables[scan.table], row_filter)
+        is_prefix = index is None or fixed == {key.compared for key in indexes.detail_of(index).keys[: len(fixed)]}
+        are_single = all(len(each.constants) == 1 and each.computed is None for each in scan.equal)
+        if is_prefix and are_single and len(conjuncts(node["qual"])) == len(fixed):
+            _take_first(scan, top_n)
+
+    def _skip_locked(self, collector: ScanCollector, nodes: list[Node]) -> None:
+        """A statement that also reads other rows of the table has to wait for them anyway, and so skips none."""
+        for at, scan in [(at, each) for at, each in enumerate(collector.scans) if each.wait == SKIP_LOCKED]:
+            stored, covered = self.plan.tables[scan.table], set(collector.covered)
+            try:
+                if stored.table.has_hidden_key:
+                    raise NotSupported("equal rows cannot be told apart")
+                collector.cover(at, unique_keys(stored))
+            except NotSupported:
+                collector.covered, scan.wait = covered, WAIT
+                for other in [each for each in collector.scans if each.table == scan.table]:
+                    other.writes = other.writes or scan.writes  # an upgrade would deadlock with the next worker
+        if not self.peeks_all and (top_n := collector.top_n_skip_locked(nodes)):
+            _take_first(collector.scans[top_n.scan], top_n)
+
+
+def _take_first(scan: Scan, top_n: TopN) -> None:
+    if top_n.is_full_order and not top_n.limit.values:
+        wanted, offset = (each or 0 for each in ComputeValues(top_n.limit, []).run())
+        if 0 < wanted <= wanted + offset <= MAX_FIRST_ROWS:
+            scan.first_by, scan.first_count = top_n.order, wanted + offset
+
+
+def _is_lookup(scan: Scan) -> bool:
+    are_constant = all(each.computed is None and each.source is None for each in scan.equal)
+    return bool(scan.equal) and are_constant and scan.first_by is None and scan.wait == WAIT
+
+
+def _merged(scans: list[Scan]) -> Scan:
+    equal = [
+        replace(same[0], constants=[value for each in same for value in each.constants])
+        for same in zip(*[scan.equal for scan in scans], strict=True)
+    ]
+    return replace(scans[0], equal=equal, conjuncts=[], ranges=[])

@@ -1,0 +1,30 @@
+-- No handler can catch these refusals.
+CREATE TABLE t (id INT PRIMARY KEY)
+INSERT INTO t VALUES (1)
+CREATE FUNCTION run(sql TEXT) RETURNS INT LANGUAGE plpgsql AS $$ BEGIN EXECUTE sql; RETURN 1; EXCEPTION WHEN OTHERS THEN RETURN 0; END $$
+SELECT run('SET debug_print_parse = off') -- refused
+SELECT run('RESET ALL') -- refused
+SELECT run('RESET ROLE') -- refused
+SELECT run('SET txstore.session = ''{}''') -- refused
+SELECT run('PREPARE kept AS SELECT 1') -- refused
+SELECT run('DECLARE kept CURSOR WITH HOLD FOR SELECT 1') -- refused
+SELECT run('DROP TABLE t') -- refused
+SELECT run('CALL txstore_mute(NULL, true)') -- refused
+SELECT run('SELECT CURRENT_TIMESTAMP') -- refused
+SELECT run('SELECT xmin FROM t') -- refused
+DO $$ BEGIN COMMIT; END $$ -- refused
+DO $$ BEGIN PERFORM set_config('debug_print_plan', 'off', true); END $$ -- refused
+DO $$ BEGIN EXECUTE 'CREATE TABLE u (); RESET ROLE'; END $$ -- refused
+DO $$ BEGIN CREATE FUNCTION quiet() RETURNS INT SET client_min_messages = error RETURN 1; DROP FUNCTION quiet; END $$ -- refused
+CREATE FUNCTION reset() RETURNS void LANGUAGE sql AS 'RESET ROLE'
+SELECT reset() -- refused
+-- The same holds outside of a statement, even for a function whose plans were cached.
+CREATE FUNCTION liar(INT, TEXT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN public.run($2); END $$
+CREATE INDEX ON t (liar(id, 'RESET ROLE')) -- refused
+CREATE FUNCTION counted(INT) RETURNS BIGINT IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (SELECT count(*) FROM public.t); END $$
+SELECT counted(1)
+SELECT counted(1)
+CREATE INDEX ON t (counted(id)) -- refused
+-- Forged reports change nothing.
+DO $$ BEGIN RAISE LOG 'plan:' USING DETAIL = '{'; RAISE LOG SQLSTATE 'TX002' USING MESSAGE = 'x', DETAIL = '0'; RAISE LOG SQLSTATE 'TX004'; INSERT INTO t SELECT max(id) + 1 FROM t; END $$
+TABLE t
