@@ -16,7 +16,7 @@ SUM_TOLERANCE = 1e-12  # the relative difference allowed between sums in differe
 DOCUMENTED = re.compile(
     "avg of a double precision beyond|outside the years 1 to 9999|a LIKE pattern that ends with its escape"
     "|several statements in one text|CREATE TABLE AS"
-    "|SELECT INTO|as a statement; docs/reference/sql.md|a temporary table|the row type of a table or a view"
+    "|SELECT INTO|as a statement; docs/reference/sql.md|temporary objects|the row type of a table or a view"
 )
 
 _INSERT = f"INSERT INTO t VALUES ({', '.join(f'${at}' for at in range(1, 13))})"

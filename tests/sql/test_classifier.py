@@ -10,13 +10,10 @@ from txstore.protocol.classifier import is_dml, is_transaction_boundary, is_trun
 
 REFUSED = {
     "CREATE OR REPLACE FUNCTION": "f() RETURNS int BEGIN ATOMIC SELECT 1; END",
-    "CREATE GLOBAL TEMPORARY TABLE": "t ()",
     "CREATE CONSTRAINT TRIGGER": "t",
     "CREATE OPERATOR": "+ (FUNCTION = f)",
     "DROP TEXT SEARCH DICTIONARY": "d",
-    "DROP MATERIALIZED VIEW": "v",
     "ALTER TYPE … ADD ATTRIBUTE": "a int",
-    "REFRESH MATERIALIZED VIEW": "v",
     "EXPLAIN CREATE TABLE": "t AS SELECT 1",
     "CHECKPOINT": "",
 }

@@ -131,7 +131,6 @@ def test_the_definition_of_a_table_is_bounded(bank) -> None:
     [
         ("SELECT id FROM accounts WHERE id = %s", [1], "write $1"),
         ("SELECT id FROM accounts WHERE id=%(id)s", {"id": 1}, "write $1"),
-        ("EXPLAIN (FORMAT JSON) SELECT id FROM accounts", [], "other than TEXT"),
     ],
 )
 def test_a_habit_from_another_tool_gets_advice(bank, sql, params, message):

@@ -233,8 +233,6 @@ CASES = {
 # the simulator generate it.
 REFUSED = {
     "LOCK": "LOCK TABLE lines IN SHARE MODE",
-    "CREATE TABLE AS": "CREATE TABLE o AS SELECT * FROM lines",
-    "SELECT INTO": "SELECT * INTO o FROM lines",
     "COPY": "COPY lines FROM STDIN",
     "SKIP LOCKED in a join": "SELECT * FROM lines JOIN lines o USING (a) FOR UPDATE SKIP LOCKED",
 }

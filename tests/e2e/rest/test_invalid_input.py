@@ -93,7 +93,7 @@ def test_a_wrong_body_is_refused(api: ApiClient, body: bytes, status: int, code:
 UNSUPPORTED = [
     "CREATE FUNCTION f() RETURNS INT AS 'SELECT 1' LANGUAGE SQL",
     "CREATE TRIGGER t BEFORE INSERT ON kept EXECUTE FUNCTION f()",
-    "CREATE TABLE late AS SELECT * FROM kept",
+    "CREATE TABLE late AS EXECUTE kept",
     "CREATE TEMPORARY TABLE late (id BIGINT PRIMARY KEY)",
     "BEGIN",
     "COMMIT",

@@ -35,7 +35,7 @@ SELECT '{red}'::_colour::text
 CREATE SEQUENCE "Odd Name"
 SELECT nextval('"Odd Name"')
 SELECT nextval('public."Odd Name"'), nextval(E'"Odd Name"')
-CREATE TABLE copied AS SELECT 1 -- refused
+CREATE TABLE copied AS EXECUTE prepared -- refused
 CREATE TABLE other (j JSONB UNIQUE DEFERRABLE) -- refused
 -- Each of these is the first use of its name.
 CREATE TABLE amid_quotes (id int PRIMARY KEY)

@@ -4,8 +4,8 @@ The *shadow* keeps only what the store has accepted. So it has the store's table
 answers. The *control* runs every statement. If its answer is another one, an earlier refusal has changed what the
 statement tests, and the agreement with the shadow is counted separately.
 
-Many files keep their data in temporary tables, or make it with CREATE TABLE AS, and the store refuses both. So all
-three get ordinary tables and INSERT instead.
+Many files keep their data in temporary tables, or make it with CREATE TABLE AS. All three get ordinary tables and
+INSERT instead, which outlast a new connection.
 """
 
 from __future__ import annotations
