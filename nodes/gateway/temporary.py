@@ -50,5 +50,5 @@ class TempSchemaSweeper:
         """Raises ExpectationFailed if its session is alive."""
         is_free = Statement(library_sql.LOCK_LIST_ONE, [temporary.lock_name(schema), 1], 0, appends_timestamp=True)
         drop = Statement(temporary.drop_sql(schema), context=StatementContext(database=database, temp_schema=schema))
-        for each in (is_free, drop):
+        for each in [is_free, drop] if self._gateway.catalog.table("txstore_locks") else [drop]:
             await OneShotRequest(self._gateway, Request([each]), 0, b"", None).run()

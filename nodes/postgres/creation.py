@@ -159,6 +159,10 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
         schema = own if creation.is_temporary or _is_view_of_temporary(database, creation) else _first_schema(database)
         edits.append((Token("", creation.name[0].start, creation.name[0].start), f" {quote(schema)}."))
     is_temporary = schema == own != ""
+    current = database.entries.database
+    if is_temporary and not database.roles.holds(database.context.role_id, "TEMPORARY", current, current):
+        message = f'permission denied to create temporary tables in database "{current.short_name}"'
+        raise BadRequest(message, sqlstate="42501")
     if creation.on_commit is not None and not is_temporary:
         raise BadRequest("ON COMMIT can only be used on temporary tables", sqlstate="42P16")
     return creation.stmt.edited(edits), is_temporary
@@ -200,6 +204,7 @@ def fill_of(database: EmbeddedDatabase, creation: Creation, table: PgObject) -> 
     context, is_new = database.context, creation.kind != "refresh"
     if table.query:  # PostgreSQL has printed it for the default search path
         context = replace(context, search_path=("public",), temp_schema="", refilled=table.sql_name)
+        context = replace(context, role_id=table.privileges.owner)
         return Fill(f"INSERT INTO {table.sql_name} {table.query}", context, is_new)
     schema = table.sql_name[: tokenize(table.sql_name)[-1].start] or "public."
     own_name = quote(table.short_name)

@@ -70,6 +70,8 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
             raise _lock_needed(each)
         if is_undone and unlocks_later and each.kind in (LOCK, UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
+        if plan.context.refilled and each.kind in (SET, SET_LOCAL):  # its owner must not change another's session
+            continue
         if plan.written and each.kind in (SET, SET_LOCAL) and each.name in _SHAPE_PLANS:
             raise NotSupported(f"set_config of {each.name} in a statement that writes: use SET before it")
         unlocks_later = unlocks_later or (each.kind == UNLOCK and each.name != "")

@@ -41,6 +41,7 @@ SCRIPTS = {
         SELECT set_config('app.tenant', 'b', false), 1 / (length(name) - 2) FROM tenants -- fails
         SHOW lock_timeout; SHOW app.tenant; RESET app.tenant; SHOW app.tenant
         SELECT set_config('TimeZone', 'Asia/' || 'Tokyo', false), to_timestamp(0)::text; SHOW timezone
+        BEGIN DEFERRABLE; SHOW transaction_deferrable; COMMIT; SHOW transaction_deferrable
         SELECT 1, set_config('nothing', '', false) -- fails
         SELECT 1, set_config('role', 'txstore', false) -- refused
         SELECT 1, set_config('txstore.session', '{}', false) -- refused

@@ -57,10 +57,24 @@ SCRIPTS = {
         BEGIN; INSERT INTO emptied VALUES (1); TABLE emptied; COMMIT; TABLE emptied; TABLE kept
         BEGIN; INSERT INTO emptied VALUES (1); ALTER TABLE emptied ALTER n TYPE text; COMMIT; TABLE emptied
     """,
+    "roles": """
+        CREATE ROLE view_owner
+        GRANT CREATE ON SCHEMA public TO view_owner; CREATE TABLE hidden AS SELECT 1 AS n
+        CREATE MATERIALIZED VIEW who AS SELECT current_user::text, set_config('a.b', 'c', false) FROM hidden
+        ALTER MATERIALIZED VIEW who OWNER TO view_owner; REVOKE INSERT ON who FROM view_owner
+        REFRESH MATERIALIZED VIEW who -- fails
+        GRANT SELECT ON hidden TO view_owner; REFRESH MATERIALIZED VIEW who; TABLE who
+        SELECT coalesce(current_setting('a.b', true), '')
+        CREATE TEMP TABLE others (n int) ON COMMIT DELETE ROWS; CREATE TEMP SEQUENCE drawn; SELECT nextval('drawn')
+        BEGIN; INSERT INTO others VALUES (1); SET ROLE view_owner; CREATE TEMP TABLE mine AS TABLE who; COMMIT
+        CREATE TABLE stolen AS TABLE others -- fails
+        SELECT currval('drawn') -- fails
+        BEGIN; DISCARD TEMP; COMMIT; TABLE mine -- fails
+    """,
 }
 
 
-@pytest.mark.parametrize("name", ["shadowing", long("objects"), long("on commit")])
+@pytest.mark.parametrize("name", ["shadowing", long("objects"), long("on commit"), long("roles")])
 def test_sessions_get_the_answers_of_postgresql(server: SqlServer, database: str, name: str) -> None:
     assert not (found := differences(server, database, SCRIPTS[name])), found
 

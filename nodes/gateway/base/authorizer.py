@@ -12,7 +12,7 @@ from nodes.sql.databases import database_def, require_database
 from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema
 from nodes.sql.schema import SCHEMA, SEQUENCE, TableDef
 from txstore.errors import BadRequest
-from txstore.protocol import applications
+from txstore.protocol import applications, temporary
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.messages import ChangesRequest
 from txstore.protocol.requests import Statement, StatementContext
@@ -55,7 +55,9 @@ class Authorizer:
     def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, int]:
         roles = self._roles
         role = login = self.connect(user, context.session_role_id, context.database)
-        if context.role:
+        if context.refilled:  # a worker has chosen the owner of that view, and rights.py refuses this from others
+            role = context.role_id
+        elif context.role:
             if context.role not in roles.by_name:
                 raise BadRequest(f'role "{context.role[:80]}" does not exist', sqlstate="22023")
             role = roles.by_name[context.role].id
@@ -109,7 +111,7 @@ class Authorizer:
                 "", False, self._roles.version, digest_of(self._roles.all) if self._roles.version else ""
             )
         if self._used is None:
-            self._used = _uses(self._catalog.objects)
+            self._used = _uses([each for each in self._catalog.objects if not temporary.schema_of(each.name)])
         may_write, name = max([self._used.get(each, (False, "")) for each in roles])
         return AccessSummary(name, may_write, self._roles.version)
 

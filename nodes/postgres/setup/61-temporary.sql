@@ -1,10 +1,15 @@
 -- Supports materialized views and temporary schemas (creation.py, decision 023).
 
--- Only a table takes rows. So a materialized view passes for one while it is filled. NULL stands for all of them.
+-- Only a table takes rows. So a materialized view passes for one while it is filled.
 CREATE PROCEDURE pg_catalog.txstore_as_table(view regclass, is_table bool) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    UPDATE pg_class SET relkind = CASE WHEN is_table THEN 'r' ELSE 'm' END, relhasrules = NOT is_table
-        WHERE oid = ANY(CASE WHEN view IS NULL THEN ARRAY(SELECT oid FROM pg_class WHERE relkind = 'm') ELSE ARRAY[view::oid] END);
+    UPDATE pg_class SET relkind = CASE WHEN is_table THEN 'r' ELSE 'm' END, relhasrules = NOT is_table WHERE oid = view;
+END $$;
+
+-- Until the rollback, its owner may write this materialized view, or all if that is NULL.
+CREATE PROCEDURE pg_catalog.txstore_refill(view regclass) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_class SET relkind = 'r', relhasrules = false, relacl = NULL WHERE relkind = 'm' AND (view IS NULL OR oid = view);
 END $$;
 
 CREATE PROCEDURE pg_catalog.txstore_populate(view regclass) SECURITY DEFINER LANGUAGE plpgsql
@@ -28,7 +33,7 @@ END $$;
 CREATE PROCEDURE pg_catalog.txstore_create_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET allow_system_table_mods = on AS $$ BEGIN
     IF to_regnamespace(name) IS NULL THEN
-        EXECUTE format('CREATE SCHEMA %1$I AUTHORIZATION txstore; GRANT ALL ON SCHEMA %1$I TO PUBLIC', name);
+        EXECUTE format('CREATE SCHEMA %1$I AUTHORIZATION postgres; GRANT ALL ON SCHEMA %1$I TO PUBLIC', name);
     END IF;
 END $$;
 

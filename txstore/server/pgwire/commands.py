@@ -61,6 +61,7 @@ class SqlCommand(NamedTuple):
     is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
     creates_temporary: bool = False
+    is_internal: bool = False  # the server has written it, and it needs no privileges
 
     @property
     def count(self) -> int:

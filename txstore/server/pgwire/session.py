@@ -286,7 +286,7 @@ class SqlSession:
             if value not in (None, self.settings[name]):
                 raise NotSupported("SET SESSION AUTHORIZATION to another user: connect as that user")
             return
-        self.settings.set(name, value, is_local)
+        self.settings.set(name, value, is_local or name == guc.DEFERRABLE)
         if name in (guc.AS_OF, guc.STALENESS, guc.SHARD) and self.settings[name] not in ("", "0"):
             self.transactions.use_historical_snapshot()
 

@@ -33,6 +33,7 @@ LAST_TRANSACTION = "txstore.last_transaction"
 SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
 ISOLATION, DEFAULT_ISOLATION = "transaction_isolation", "default_transaction_isolation"
+DEFERRABLE = "transaction_deferrable"
 ISOLATION_LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
 IDLE_IN_TRANSACTION, IDLE_SESSION = "idle_in_transaction_session_timeout", "idle_session_timeout"
 LOCK_TIMEOUT, TRANSACTION_TIMEOUT = "lock_timeout", "transaction_timeout"
@@ -143,7 +144,7 @@ _TUNING_SETTINGS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32M
 # and no read-only transaction that can fail.
 _NO_OP_SETTINGS = {
     "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
-    "default_transaction_deferrable": "off",
+    f"default_{DEFERRABLE}": "off", DEFERRABLE: "off",
 }  # fmt: skip
 _SETTABLE: dict[str, tuple[str, Validator]] = {
     **{name: (value, str) for name, value in _TUNING_SETTINGS.items()},
@@ -201,6 +202,7 @@ class SessionSettings:
     def _on_change(self) -> None:
         self._is_dirty = True
         self._values = {**self._initial, **self._changed, **self._local}
+        self._values.setdefault(DEFERRABLE, self[f"default_{DEFERRABLE}"])
         self.encoding = encodings.ENCODINGS[self["client_encoding"]]
         styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
         self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])

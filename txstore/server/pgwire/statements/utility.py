@@ -194,7 +194,8 @@ async def _discard(session: SqlSession, tokens: TokenStream, portal: Portal) -> 
     if what == "all" or (what == "temp" and portal.is_autocommit and not session.transactions.has_begun):
         await session.transactions.temp_schema.discard()
     elif what == "temp" and (schema := session.settings.context.temp_schema):
-        await session.transactions.run(commands.split(temporary.drop_sql(schema))[0], [], is_autocommit=False)
+        (drop,) = commands.split(temporary.drop_sql(schema))
+        await session.transactions.run(drop._replace(is_internal=True), [], is_autocommit=False)
     if what in ("all", "sequences"):
         session.transactions.sequences.clear()
     return ResultSet(f"DISCARD {what.upper()}")
@@ -329,8 +330,8 @@ def _modes(tokens: TokenStream) -> dict[str, str]:
             modes[guc.ISOLATION] = tokens.expect(*guc.ISOLATION_LEVELS)
         elif mode := tokens.take("read only", "read write"):
             modes["transaction_read_only"] = str(mode == "read only")
-        else:
-            tokens.expect(",", "deferrable", "not deferrable")
+        elif (mode := tokens.expect(",", "deferrable", "not deferrable")) != ",":
+            modes[guc.DEFERRABLE] = str(mode == "deferrable")
     return modes
 
 

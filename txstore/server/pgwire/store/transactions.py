@@ -365,6 +365,8 @@ class TransactionManager:
         statement.context, statement.may_spool = settings.context, True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = self._session_facts()
+        if command.is_internal:
+            statement.is_internal, statement.context = True, msgspec.structs.replace(settings.context, role="")
         if block is not None:
             statement.now_us = block.now_us
             statement.statement_us = clock_us() if block.is_explicit else block.now_us
