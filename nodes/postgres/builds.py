@@ -18,8 +18,16 @@ _INSTALL = (
     " docs/how-to/deploying.md"
 )
 _LACKS = re.compile(r'extension ".*" is not available|ICU is not supported in this build')
+_NO_LOCALE = re.compile(r'LC_\w+ "[^"]*"|ICU is not supported')
 _UNTRUSTED = re.compile(r'permission denied to create extension (".*")')
 _UNDEFINED = ("42883", "42704")  # a function, an operator or a type does not exist
+
+
+def refuse_missing_locale(reason: str) -> None:
+    """Raises NotSupported if a connection has failed for this reason, which no further attempt can change."""
+    if found := _NO_LOCALE.search(reason):
+        message = f"this database on a node that lacks its locale ({found[0]}); nothing happened"
+        raise NotSupported(f"{message}. Generate that locale with locale-gen, if it is the system's. {_INSTALL}")
 
 
 def explained(error: StoreError, missing_extensions: list[str]) -> StoreError:

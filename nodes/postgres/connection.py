@@ -26,7 +26,7 @@ from psycopg.pq import DiagnosticField, ExecStatus
 
 from nodes.core.limits import MAX_BYTES, overflow
 from nodes.postgres import sandbox
-from nodes.postgres.builds import explained
+from nodes.postgres.builds import explained, refuse_missing_locale
 from nodes.postgres.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, CACHE_DATABASE_IDS, space
 from nodes.sql.schema import Locale, literal
 from txstore.errors import (
@@ -103,6 +103,7 @@ class PostgresConnection:
                 self._slot, self._connection = _open(socket_dir, database, suffix, locale)
                 break
             except OSError as error:
+                refuse_missing_locale(str(error))
                 if time.monotonic() > until:
                     message = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
                     raise PostgresLost(message) from error

@@ -19,6 +19,7 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.bodies import restored_function
+from nodes.postgres.collations import check_locale
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter, leave
 from nodes.postgres.creation import (
@@ -37,6 +38,7 @@ from nodes.postgres.rewriting import ddl_time_literals, script_with_calls, with_
 from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.catalog import Catalog, closure
+from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
 from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
 from nodes.sql.ddl.introspection import PgObject
@@ -63,9 +65,12 @@ from nodes.sql.schema import (
     TABLE,
     TYPE,
     VIEW,
+    DatabaseDef,
     IndexDef,
+    Locale,
     SequenceState,
     TableDef,
+    as_change,
     quote,
 )
 from nodes.sql.sequences import definition_of
@@ -232,7 +237,12 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
             database.connection.run("BEGIN" if "." in command.setting else f"BEGIN; ALTER ROLE txstore SET {setting}")
         finally:
             database.roll_back({})
-    return DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
+    plan = DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
+    change = plan.commit.catalog[0].ddl
+    for each in as_change(change).put if change and command.action == database_commands.CREATE else ():
+        if isinstance(each.detail, DatabaseDef) and each.detail.locale not in (Locale(), DEFAULT_LOCALE):
+            check_locale(each.detail.locale)
+    return plan
 
 
 def _creation_in(sql: str) -> Creation:

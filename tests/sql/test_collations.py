@@ -5,9 +5,14 @@ from __future__ import annotations
 import sys
 
 import pytest
+from msgspec.structs import replace
 
-from nodes.sql.values import cases
+from nodes.sql.schema import Change
+from nodes.sql.values import cases, collations
+from tests.sql.differential import StoreClient
+from tests.support import embedded_postgres
 from tests.support.backups import back_up, restore_from
+from tests.support.waiting import eventually
 from txstore.errors import StoreError
 
 SCHEMA = (
@@ -68,3 +73,66 @@ def test_a_new_exclusion_constraint_compares_the_rows_of_different_pages(store):
     store.execute("DELETE FROM spans WHERE id = 900")
     store.execute(add)
     assert store.query("INSERT INTO spans VALUES (2, 0, '[899,)')").error == "23P01"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "first", "upper", "is_bytewise"),
+    [("", "Zoo", "ÄßI", True), ("TEMPLATE template0 LOCALE_PROVIDER icu ICU_LOCALE 'tr'", "äßi", "ÄSSİ", False)],
+)
+def test_texts_follow_the_locale_of_their_database(store, options, first, upper, is_bytewise):
+    store.execute(f"CREATE DATABASE localized {options}")
+    try:
+        own = StoreClient(store.client.in_database("localized"))
+        own.execute("CREATE EXTENSION citext")
+        own.execute("CREATE TABLE words (word TEXT PRIMARY KEY, folded CITEXT UNIQUE)")
+        own.execute("CREATE UNIQUE INDEX ON words (upper(word))")
+        own.execute("INSERT INTO words VALUES ('Zoo', 'z'), ('äßi', 'Ä')")
+        for sql, answer, is_pushed_down in [
+            ("SELECT word FROM words ORDER BY word LIMIT 1", first, is_bytewise),
+            ("SELECT min(word) FROM words", first, is_bytewise),
+            ("SELECT upper(word) FROM words WHERE word ILIKE 'Ä%'", upper, is_bytewise),
+            ("SELECT word FROM words WHERE word = 'Zoo'", "Zoo", True),
+            ("SELECT word FROM words WHERE upper(word) = upper('Äßi')", "äßi", False),
+            ("SELECT word FROM words WHERE folded = 'ä'", "äßi", False),
+        ]:
+            assert (own.execute(sql).rows, own.is_pushed_down(sql)) == ([[answer]], is_pushed_down), sql
+        for values in ("'Äßi'", "'b', 'ä'"):
+            assert own.query(f"INSERT INTO words VALUES ({values})").error == "23505"
+        own.execute("CREATE EXTENSION pg_trgm")
+        assert own.execute("SELECT similarity('ЖУК', 'жук'), to_tsvector('simple', 'ЖУК')").rows == [[1, "'жук':1"]]
+    finally:
+        store.execute("DROP DATABASE localized")
+
+
+def test_a_database_cannot_have_a_locale_that_the_node_lacks(store):
+    assert "xx_YY" in store.query("CREATE DATABASE lost TEMPLATE template0 LOCALE 'xx_YY'").message
+
+
+@pytest.mark.long
+def test_a_node_with_another_icu_computes_no_keys_of_an_index():
+    embedded_postgres.start()
+    folding = collations.folding_of(collations.Collation("icu", "und", is_deterministic=False, version="1.2"))
+    with pytest.raises(StoreError, match="Give all nodes the same ICU"):
+        collations.fold(folding, "a")
+
+
+@pytest.mark.long
+def test_a_node_that_lacks_an_extension_says_so_and_serves_the_rest():
+    schema = embedded_postgres.Schema("CREATE EXTENSION fuzzystrmatch", "CREATE TABLE t (a TEXT DEFAULT soundex('a'))")
+    entry = schema.table("fuzzystrmatch (extension)")
+    script, version = entry.script.replace("fuzzystrmatch", "absent"), schema.engine.catalog_version + 1
+    absent = replace(entry, short_name="absent", sql_name="absent", script=script, version=version)
+    schema.changes = [Change(version, (absent,))]
+    schema.define_in(schema.engine)
+    for sql in ("SELECT soundex('a')", "TABLE t"):
+        with pytest.raises(StoreError, match=r"lacks the extension absent\. Install"):
+            schema.plan(sql)
+    schema.change("CREATE TABLE others (a INT)")
+    assert schema.plan("TABLE others").pushdown
+
+
+def test_a_node_reports_its_build(store):
+    build = eventually(lambda: store.client.status()["nodes"][0]["postgres"])
+    assert "citext" in build["extensions"].split()
+    assert build["icu"][0].isdigit()

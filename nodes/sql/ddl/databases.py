@@ -223,7 +223,9 @@ def _locale(template: TableDef, options: dict[str, str]) -> Locale:
         provider,
         options.get("lc_collate", common or old.lc_collate),
         options.get("lc_ctype", common or old.lc_ctype),
-        options.get("builtin_locale", common or old.builtin_locale) if provider == "builtin" else "",
+        options.get("builtin_locale", common or old.builtin_locale).replace("UTF8", "UTF-8")
+        if provider == "builtin"
+        else "",
         options.get("icu_locale", common or old.icu_locale) if provider == "icu" else "",
         options.get("icu_rules", old.icu_rules) if provider == "icu" else "",
     )
@@ -232,6 +234,4 @@ def _locale(template: TableDef, options: dict[str, str]) -> Locale:
     if new != old and template.short_name != "template0":
         message = "new locale is incompatible with the locale of the template database"
         raise BadRequest(message, sqlstate="22023", detail={"hint": "Use template0 as template."})
-    if provider == "icu" or not {new.lc_collate, new.lc_ctype, new.builtin_locale} <= {"", "C", "C.UTF-8"}:
-        raise NotSupported("a database with another locale than C or C.UTF-8")
     return new

@@ -33,6 +33,7 @@ INSERT INTO visits VALUES (1, 'ADA', 'ada'), (2, 'ada', 'ADA'), (3, 'äl', 'c')
 INSERT INTO visits VALUES (4, 'eve') -- fails
 UPDATE visits SET name = 'eve' WHERE id = 3 -- fails
 UPDATE visits SET name = 'AL' WHERE id = 3
+SELECT ('2020-01-0' || length(name) || left(name, 0))::date FROM visits
 SELECT count(DISTINCT name), count(nullif(name, 'Ada')) FROM visits
 SELECT count(*) FROM visits GROUP BY name ORDER BY 1
 SELECT id, alias FROM visits JOIN users USING (name) WHERE id < 3 ORDER BY 1
