@@ -8,7 +8,7 @@ from msgspec.structs import asdict, replace
 
 from nodes.sql.schema import BIGINT, DATABASE, ColumnDef, DatabaseDef, Locale, TableDef, literal, quote
 from txstore.errors import BadRequest
-from txstore.protocol.database_commands import schemas_in
+from txstore.protocol.database_commands import schemas_in, set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
 from txstore.protocol.requests import DEFAULT_DATABASE
 
@@ -34,6 +34,8 @@ def _statements(name: str, detail: DatabaseDef) -> list[str]:
     target, locale = f"DATABASE {quote(name)}", asdict(detail.locale)
     options = "".join([f" {option.upper()} {literal(value)}" for option, value in locale.items() if value])
     found = [f"ALTER {target} RESET ALL" if name in BUILT_IN else f"CREATE {target} TEMPLATE template0{options}"]
+    if name == DEFAULT_DATABASE:  # the second one fails if a starting server has changed the locale in between
+        found[:0] = [set_locale_sql(detail.locale == DEFAULT_LOCALE)] * 2
     found.append(f"ALTER {target} IS_TEMPLATE {detail.is_template} ALLOW_CONNECTIONS {detail.allows_connections}")
     for setting, text in detail.settings:
         values = (schemas_in(text) or [""]) if setting == "search_path" else [text]

@@ -11,6 +11,8 @@ from psycopg.types.hstore import register_hstore
 
 from nodes.postgres.server import installation
 from tests.pgwire.sessions import differences
+from tests.support.cluster import running_cluster
+from tests.support.sql_server import SqlServer
 
 pytestmark = pytest.mark.long
 
@@ -61,6 +63,11 @@ DROP TABLE desks; DROP EXTENSION citext
 @pytest.mark.parametrize("script", [THRESHOLDS, TRANSACTIONS], ids=["thresholds", "transactions"])
 def test_sessions_get_the_answers_of_postgresql(server, database, script):
     assert not differences(server, database, script)
+
+
+def test_the_first_server_gives_a_new_cluster_the_locale_of_unicode(tmp_path):
+    with running_cluster(tmp_path, nodes=1, replicas=1) as cluster, SqlServer(cluster) as own, own.connect() as new:
+        assert new.execute("SELECT upper('ä')").fetchone() == ("Ä",)
 
 
 @pytest.mark.parametrize("timing", ["", "INITIALLY DEFERRED"])

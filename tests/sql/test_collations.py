@@ -9,11 +9,14 @@ from msgspec.structs import replace
 
 from nodes.sql.schema import Change
 from nodes.sql.values import cases, collations
+from tests.sql import differential
 from tests.sql.differential import StoreClient
 from tests.support import embedded_postgres
 from tests.support.backups import back_up, restore_from
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_MS, eventually
 from txstore.errors import StoreError
+from txstore.protocol.database_commands import set_locale_sql
+from txstore.protocol.requests import Request, Statement
 
 SCHEMA = (
     "CREATE EXTENSION citext",
@@ -103,6 +106,30 @@ def test_texts_follow_the_locale_of_their_database(store, options, first, upper,
         assert own.execute("SELECT similarity('ЖУК', 'жук'), to_tsvector('simple', 'ЖУК')").rows == [[1, "'жук':1"]]
     finally:
         store.execute("DROP DATABASE localized")
+
+
+@pytest.mark.long
+def test_the_first_database_changes_its_locale_only_while_empty_and_a_restore_brings_it_back(tmp_path):
+    to_unicode = Request([Statement(set_locale_sql(True), is_restore=True)], TIMEOUT_MS)
+    with differential.store() as store:
+        store.execute("CREATE TABLE words (word TEXT PRIMARY KEY)")
+        store.execute("CREATE UNIQUE INDEX ON words (lower(word))")
+        store.execute("INSERT INTO words VALUES ('ä'), ('Ä')")
+        with pytest.raises(StoreError, match="already has the"):
+            store.client.submit(to_unicode)
+        old = back_up(store.client, tmp_path / "old")
+        store.clear()
+        assert store.execute("SELECT upper('ä')").rows == [["ä"]]
+        store.client.submit(to_unicode)
+        assert store.execute("SELECT upper('ä')").rows == [["Ä"]]
+        store.execute("CREATE TABLE others (a INT)")
+        new = back_up(store.client, tmp_path / "new")
+        store.clear()
+        restore_from(store.client, old)
+        assert store.execute("SELECT word FROM words WHERE lower(word) = 'Ä'").rows == [["Ä"]]
+        store.clear()
+        restore_from(store.client, new)
+        assert store.execute("SELECT upper('ä')").rows == [["Ä"]]
 
 
 def test_a_database_cannot_have_a_locale_that_the_node_lacks(store):

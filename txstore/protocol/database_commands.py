@@ -39,6 +39,11 @@ def parse(sql: str) -> DatabaseCommand:
     return command
 
 
+def set_locale_sql(is_unicode: bool) -> str:
+    """Returns the statement that gives the empty database txstore the locale C.UTF-8 or C. It needs `is_restore`."""
+    return f"ALTER DATABASE txstore UNICODE {is_unicode}"
+
+
 def setting_text(name: str, values: list[str]) -> str:
     """Returns what SET makes of a list of values."""
     if name == "search_path":

@@ -91,8 +91,8 @@ DO $$ DECLARE name text; each record; BEGIN
     CALL txstore_replace('current_setting(text, bool)', $b$
         IF txstore_is_custom($1) AND txstore_real_current_setting($1, true) <> '' THEN  -- a function has set it
             RETURN txstore_real_current_setting($1);
-        ELSIF txstore_session() -> 'settings' -> lower($1) IS NOT NULL THEN
-            RETURN txstore_session() -> 'settings' ->> lower($1);
+        ELSIF txstore_session() -> 'settings' -> lower($1 COLLATE "C") IS NOT NULL THEN
+            RETURN txstore_session() -> 'settings' ->> lower($1 COLLATE "C");
         ELSIF txstore_is_custom($1) THEN
             IF $2 OR txstore_session() IS NULL THEN RETURN NULL; END IF;
             RAISE undefined_object USING MESSAGE = format('unrecognized configuration parameter "%s"', $1);
@@ -104,7 +104,7 @@ DO $$ DECLARE name text; each record; BEGIN
         END IF;
         RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/reference/sql.md', $1)$b$);
     CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY SELECT shown.*
-        FROM txstore_real_pg_show_all_settings() AS s, json_extract_path_text(txstore_session(), 'settings', lower(s.name))
+        FROM txstore_real_pg_show_all_settings() AS s, json_extract_path_text(txstore_session(), 'settings', lower(s.name COLLATE "C"))
             AS own, json_populate_record(ROW(s.*)::pg_settings, json_build_object('setting', CASE
                 WHEN own ~ '^\d+ *[a-z]+$' AND s.unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
                 WHEN own ~ '^\d+ *.B$' AND s.unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
@@ -491,7 +491,7 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
 
 -- Returns the statements that set the statistics targets of a table or an index.
 CREATE FUNCTION pg_catalog.txstore_statistics(id regclass, kind text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
-    RETURN (SELECT coalesce(string_agg(format('; ALTER %s %s ALTER %s SET STATISTICS %s', upper(kind), id,
+    RETURN (SELECT coalesce(string_agg(format('; ALTER %s %s ALTER %s SET STATISTICS %s', upper(kind COLLATE "C"), id,
         CASE kind WHEN 'index' THEN attnum::text ELSE quote_ident(attname) END, attstattarget), '' ORDER BY attnum), '')
     FROM pg_attribute WHERE attrelid = id AND attstattarget >= 0); END $$;
 

@@ -65,7 +65,7 @@ END $$;
 
 CREATE FUNCTION pg_catalog.txstore_has_database_privilege(who name, database text, wanted text) RETURNS bool
     STRICT STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE d record; names text[] := regexp_split_to_array(regexp_replace(upper(trim(wanted)), 'TEMP\M', 'TEMPORARY', 'g'), ' *, *');
+DECLARE d record; names text[] := regexp_split_to_array(regexp_replace(upper(trim(wanted) COLLATE "C"), 'TEMP\M', 'TEMPORARY', 'g'), ' *, *');
 BEGIN
     PERFORM txstore_real_has_database_privilege(who, txstore_real_current_database(), wanted);  -- for its errors
     SELECT datdba, coalesce(datacl, acldefault('d', datdba)) AS acl INTO d FROM pg_database WHERE datname = database;

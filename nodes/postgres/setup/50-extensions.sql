@@ -2,7 +2,7 @@
 
 -- These extensions only compute: they keep no state, run no SQL, and need no superuser.
 CREATE FUNCTION pg_catalog.txstore_extensions() RETURNS name[] IMMUTABLE LANGUAGE sql
-    RETURN '{btree_gin, btree_gist, citext, fuzzystrmatch, hstore, intarray, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
+    RETURN '{btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
         uuid-ossp}'::name[];
 
 DO $$ DECLARE name text; BEGIN
@@ -15,7 +15,7 @@ END $$;
 
 -- Returns the id of an extension's type in every database. Its array has the next one. Add new names at the end.
 CREATE FUNCTION pg_catalog.txstore_extension_type_id(type name) RETURNS int8 IMMUTABLE LANGUAGE sql
-    RETURN 2147480000 + 2 * array_position('{citext, hstore, ltree, lquery, ltxtquery, query_int}'::name[], type);
+    RETURN 2147480000 + 2 * array_position('{citext, hstore, ltree, lquery, ltxtquery}'::name[], type);
 
 -- Gives the types of a new extension these ids. A function whose body is a tree has to be analysed again.
 CREATE PROCEDURE pg_catalog.txstore_renumber_extension(extension text) SECURITY DEFINER LANGUAGE plpgsql
@@ -59,6 +59,8 @@ CREATE PROCEDURE pg_catalog.txstore_load_extension(extension text, script text) 
         INSERT INTO pg_depend SELECT tableoid, oid, 0, 'pg_namespace'::regclass, extnamespace, 0, 'n' FROM new;
     END IF;
 END $$;
+REVOKE EXECUTE ON PROCEDURE txstore_load_extension, txstore_renumber_extension FROM PUBLIC;
+GRANT EXECUTE ON PROCEDURE txstore_load_extension TO txstore;
 
 CREATE VIEW pg_catalog.txstore_members (class, id, extension) AS SELECT classid, objid, refobjid FROM pg_depend
     WHERE refclassid = 'pg_extension'::regclass AND refobjid >= 16384 AND deptype = 'e';
@@ -140,12 +142,12 @@ ELSIF class = 'pg_ts_dict'::regclass THEN
         ', ' || dictinitoption) INTO definition FROM pg_ts_dict WHERE oid = id;
 ELSE
     SELECT concat('(PARSER = pg_catalog.default)', string_agg(format('; ALTER %s %s ADD MAPPING FOR %I WITH %s',
-        upper(kind), sql_name, alias, dictionaries), '' ORDER BY tokid)) INTO definition
+        upper(kind COLLATE "C"), sql_name, alias, dictionaries), '' ORDER BY tokid)) INTO definition
     FROM ts_token_type('default') JOIN (SELECT maptokentype, string_agg(mapdict::regdictionary::text, ', ' ORDER BY mapseqno)
         FROM pg_ts_config_map WHERE mapcfg = id GROUP BY 1) AS m (tokid, dictionaries) USING (tokid);
 END IF;
 RETURN json_build_object('sql_name', sql_name, 'refused', coalesce(refused, ''),
     'needs', ARRAY(SELECT refobjid::int8 FROM pg_depend WHERE classid = class AND objid = id ORDER BY 1),
-    'script', format('CREATE %1$s %2$s %3$s; COMMENT ON %1$s %2$s IS %4$L', upper(kind), sql_name, definition,
+    'script', format('CREATE %1$s %2$s %3$s; COMMENT ON %1$s %2$s IS %4$L', upper(kind COLLATE "C"), sql_name, definition,
         obj_description(id, class::text::name)));
 END $$;

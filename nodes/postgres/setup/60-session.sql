@@ -89,8 +89,8 @@ END $$;
 -- Its body is bound now. So it needs no search path of its own, which would undo a change of the caller's.
 ALTER FUNCTION txstore_set SET search_path = pg_catalog, pg_temp;
 CREATE FUNCTION pg_catalog.set_config(text, text, bool) RETURNS text SECURITY DEFINER LANGUAGE sql
-    RETURN CASE WHEN lower($1) IN ('timezone', 'datestyle', 'intervalstyle', 'search_path')
-        THEN txstore_real_set_config($1, txstore_set(lower($1), $2, $3), true) ELSE txstore_set(lower($1), $2, $3) END;
+    RETURN CASE WHEN lower($1 COLLATE "C") IN ('timezone', 'datestyle', 'intervalstyle', 'search_path')
+        THEN txstore_real_set_config($1, txstore_set(lower($1 COLLATE "C"), $2, $3), true) ELSE txstore_set(lower($1 COLLATE "C"), $2, $3) END;
 REVOKE EXECUTE ON FUNCTION txstore_report, txstore_remember, txstore_advisory, txstore_notify, txstore_set FROM PUBLIC;
 
 -- The built-in functions check the privileges, and know the values that this statement has taken.

@@ -17,11 +17,18 @@ import xxhash
 from msgspec.structs import replace
 
 from nodes.sql.catalog import Catalog, closure
-from nodes.sql.databases import all_databases, database_def, database_entry, find_database, require_database
-from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, commit_of
+from nodes.sql.databases import (
+    DEFAULT_LOCALE,
+    all_databases,
+    database_def,
+    database_entry,
+    find_database,
+    require_database,
+)
+from nodes.sql.ddl.planner import BATCH_ENTRIES, MAX_CHANGE_BYTES, DdlPlan, DdlRequest, commit_of, lock_namespace
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import ROLES_ENTRY, Roles, with_owner
-from nodes.sql.schema import SEQUENCE, SHARED_KINDS, TABLE, DatabaseDef, Locale, TableDef
+from nodes.sql.schema import SCHEMA, SEQUENCE, SHARED_KINDS, TABLE, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.database_commands import COMMENT, CREATE, DROP, RENAME, SET, DatabaseCommand
@@ -61,6 +68,8 @@ class DatabasePlanner:
             old = replace(old, privileges=with_owner(old.privileges, self._new_owner()))
         if command.action == DROP:
             return self._drop(old)
+        if "unicode" in command.options and self._request.is_restore:
+            return self._set_locale(old, DEFAULT_LOCALE if _boolean(command.options, "unicode", False) else Locale())
         if command.action == RENAME:
             return self._rename(old, command.value or "")
         return self._change([database_entry(command.name, self._altered(database_def(old)), old)])
@@ -99,6 +108,20 @@ class DatabasePlanner:
         if not old.namespace and not new.allows_connections:
             raise NotSupported(f"ALLOW_CONNECTIONS false for {command.name}, which has the store's own tables")
         return new
+
+    def _set_locale(self, old: TableDef, locale: Locale) -> DdlPlan:
+        """Only the store's own tables may exist, which mean the same under both locales (decision 022)."""
+        detail = database_def(old)
+        if detail.locale == locale:
+            return self._change([])
+        for each in self._entries.by_name.values():
+            is_own = each.kind in (*SHARED_KINDS, SCHEMA) or each.name.startswith(RESERVED_PREFIX)
+            if namespace_of(each.name) == detail.namespace and not is_own:
+                message = f"the database {old.short_name} has another locale, and already has the {each.kind}"
+                raise BadRequest(f"{message} {each.local_name}; it stays as it is", sqlstate="55000")
+        plan = self._change([database_entry(old.short_name, replace(detail, locale=locale), old)])
+        lock_namespace(plan.commit, detail.namespace)
+        return plan
 
     def _drop(self, old: TableDef) -> DdlPlan:
         if database_def(old).is_template:

@@ -130,7 +130,7 @@ def _namespace_lock(namespace: str, mode: str) -> Lock:
     return Lock(CATALOG_TABLE, keys.encode([TEXT], [namespace]), mode)
 
 
-def _lock_namespace(commit: CatalogCommit, namespace: str) -> None:
+def lock_namespace(commit: CatalogCommit, namespace: str) -> None:
     if commit.broadcast is not None:
         commit.broadcast.locks += [Lock(CATALOG_TABLE, b"", "IX"), _namespace_lock(namespace, "X")]
 
@@ -244,7 +244,7 @@ def plan_change(
         others.append(entries.database)  # every plan relies on it
     commit = commit_of(request, entries, [*put.values(), *others, *built_in], dropped + abandoned)
     if any(each.script == PUBLIC_DROPPED for each in built_in):
-        _lock_namespace(commit, entries.namespace)
+        lock_namespace(commit, entries.namespace)
     narrowed_sequences = [
         without_ddl(old) for id, old in diff.old.items() if id in put and _has_new_limits(old, put[id])
     ]
@@ -274,7 +274,7 @@ def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlP
     else:
         markers = [entries.by_name[marker_name(namespace, at)] for at in range(database_def(marker).renames + 1)]
         commit = commit_of(request, entries, [], contents + markers)
-    _lock_namespace(commit, namespace)
+    lock_namespace(commit, namespace)
     return DdlPlan(commit, [], needs_clean_up=has_more)
 
 

@@ -20,7 +20,6 @@ CREATE EXTENSION ltree
 CREATE EXTENSION pg_trgm
 CREATE EXTENSION unaccent
 CREATE EXTENSION btree_gin
-CREATE EXTENSION intarray
 CREATE EXTENSION fuzzystrmatch SCHEMA more
 CREATE EXTENSION pgcrypto
 CREATE EXTENSION "uuid-ossp" WITH SCHEMA pg_catalog
@@ -28,7 +27,7 @@ COMMENT ON EXTENSION pg_trgm IS 'it''s; near'
 SELECT extname, extversion, extnamespace::regnamespace::text, obj_description(oid, 'pg_extension') FROM pg_extension ORDER BY 1
 SELECT name, default_version, installed_version FROM pg_available_extensions WHERE name IN ('citext', 'btree_gist') ORDER BY 1
 SELECT 'word' % 'words', similarity('word', 'two words'), unaccent('Hôtel'), more.levenshtein('a', 'bc'), digest('a', 'sha1')
-SELECT uuid_generate_v5(uuid_ns_dns(), 'a'), crypt('a', '$1$abcdefgh'), '{3,1}'::int[] @@ '1&3', sort('{3,1}'::int[])
+SELECT uuid_generate_v5(uuid_ns_dns(), 'a'), crypt('a', '$1$abcdefgh')
 CREATE TABLE people (email CITEXT PRIMARY KEY, nick CITEXT UNIQUE DEFERRABLE, id UUID DEFAULT uuid_generate_v4(), tags CITEXT[] UNIQUE)
 INSERT INTO people (email, nick, tags) VALUES ('Ada@x', 'a', '{A}'), ('bob@X', 'B', '{b}'), ('Äl@x', 'c', NULL)
 INSERT INTO people (email) VALUES ('ADA@X') -- fails
@@ -89,5 +88,5 @@ DROP EXTENSION pg_trgm, citext CASCADE
 SELECT * FROM posts ORDER BY 1
 SELECT 'word' % 'words' -- fails
 DROP SCHEMA more CASCADE
-DROP EXTENSION IF EXISTS hstore, ltree, btree_gin, intarray, fuzzystrmatch, pgcrypto, "uuid-ossp" CASCADE
+DROP EXTENSION IF EXISTS hstore, ltree, btree_gin, fuzzystrmatch, pgcrypto, "uuid-ossp" CASCADE
 SELECT extname FROM pg_extension

@@ -5,6 +5,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 from psycopg.sql import Identifier
 
+from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, DEFAULT_DATABASE, local_name, namespace_of
 from txstore.protocol.requests import SchemaObject
 from txstore.server.backups import schema
@@ -21,8 +22,8 @@ class Database(NamedTuple):
     @property
     def requests(self) -> schema.Requests:
         """The first one creates it. The others must wait until it is filled, because they may close it."""
-        if self.entry is None:
-            return []
+        if self.entry is None:  # as in version 0.3.0, which had only the locale C
+            return [[set_locale_sql(False)]] * 2 if self.name == DEFAULT_DATABASE else []
         old, new = f"DATABASE {self.entry.sql_name}", f"DATABASE {Identifier(self.name).as_string()}"
         return [[each.replace(old, new, 1)] for each in schema.statements(self.entry.script)]
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import msgspec
 
 from txstore.errors import HAPPENED, UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, StoreError
+from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.requests import Request, Statement
 from txstore.server import store
 from txstore.server.state.tables import Changes, Rows
@@ -20,6 +21,7 @@ from txstore.server.state.tables import Changes, Rows
 TABLE = "txstore_system_state"
 QUICK_TIMEOUT_S, TIMEOUT_S, CREATE_TIMEOUT_S = 1.0, 5.0, 30.0
 PAGE_ROWS = 2_000
+NOT_EMPTY = "55000"
 
 _CREATE = f"""CREATE TABLE IF NOT EXISTS {TABLE} (kind TEXT, key TEXT, data TEXT NOT NULL, PRIMARY KEY (kind, key))
     SHARD BY (kind)"""
@@ -56,6 +58,18 @@ def decode(text: str) -> Head:
     return msgspec.json.decode(text, type=Head)
 
 
+def _set_up_cluster() -> None:
+    """A cluster that already has tables of users keeps the locale C."""
+    try:
+        store.cluster().submit(
+            Request([Statement(set_locale_sql(True), is_restore=True)], round(CREATE_TIMEOUT_S * 1000))
+        )
+    except StoreError as error:
+        if error.info.sqlstate != NOT_EMPTY:
+            raise
+    store.cluster().execute(_CREATE, timeout=CREATE_TIMEOUT_S)
+
+
 class Snapshot:
     """Reads the table at one time. `head` is empty if no host has filled it yet. All calls may raise StoreError."""
 
@@ -68,7 +82,7 @@ class Snapshot:
         except StoreError as error:
             if error.info.sqlstate != UNDEFINED_TABLE:
                 raise
-            store.cluster().execute(_CREATE, timeout=CREATE_TIMEOUT_S)
+            _set_up_cluster()
             return
         self._ts, asked_at = reply.ts, math.inf
         for (text,) in reply.results[0].rows:
