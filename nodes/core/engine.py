@@ -236,6 +236,9 @@ class Evaluator(Protocol):
     def tables(self) -> list[TableDef]:
         """Returns the tables that have not been dropped, ordered by id."""
 
+    def is_small(self, table: int) -> bool:
+        """Returns whether the table has so few rows that a scan costs less than asking a worker."""
+
     def table_named(self, name: str) -> TableDef | None: ...
 
     def tables_at(self, ts: int) -> list[TableDef]:

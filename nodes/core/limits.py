@@ -10,6 +10,7 @@ from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 INLINE_BUDGET_MS = 5.0  # a statement may block the event loop this long; a worker process runs slower ones
 MAX_INLINE_FRAGMENTS = 100
+MAX_INLINE_SCANS = 8
 MAX_INLINE_VALUES = 2_000  # measured: an INSERT of more values hardly ever ends within INLINE_BUDGET_MS
 MAX_IMAGES = 10_000
 MAX_BYTES = MAX_MESSAGE_BYTES  # limits a transaction's log entry, and the rows that it returns, on each shard

@@ -53,6 +53,7 @@ from nodes.storage.sqlite.versions import read_versions
 from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, StoreError, TooLarge
 
 MAX_IMAGES = 10_000
+SMALL_TABLE_ROWS = 200
 MAX_DIRTY_ROWS = 256  # rows; each may touch a few of the thousand pages that the cache holds
 
 _ENGINE_TABLES = """
@@ -103,6 +104,12 @@ class SqliteEngine(SqliteStore):
 
     def tables(self) -> list[TableDef]:
         return [self._tables.layouts[table].table for table in sorted(self._tables.layouts)]
+
+    def is_small(self, table: int) -> bool:
+        if not self._tables.is_materialized(table):
+            return True
+        name = self._tables.layouts[table].table.physical
+        return not self._main.read(f"SELECT 1 FROM {name} LIMIT 1 OFFSET {SMALL_TABLE_ROWS}")
 
     def table_named(self, name: str) -> TableDef | None:
         return self._tables.named.get(name)

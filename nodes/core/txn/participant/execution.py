@@ -531,8 +531,9 @@ class Participant:
 class StatementRunner:
     """A shard's leader evaluates a transaction's statements once it holds their planned locks.
 
-    Statements that use full keys or one key prefix are tried on the event loop, for a few milliseconds at most. A
-    worker process evaluates all others, so heartbeats and other transactions continue meanwhile.
+    Statements that use full keys or one key prefix are tried on the event loop, for a few milliseconds at most. So are
+    an interactive transaction's scans of small tables.
+    A worker process evaluates all others, so heartbeats and other transactions continue meanwhile.
 
     *Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. (SKIP LOCKED is the
     exception; see row_locks.py.) Ending a transaction stops its worker and discards the answer
@@ -562,9 +563,10 @@ class StatementRunner:
         staged = active.staged
         if fragments and fragments[0].read_ts:
             fragments = [_at_snapshot(each, self._participant.locks.held_by(active.txn)) for each in fragments]
-        if staged and _reads_other_tables(fragments, staged):  # restoring the images would cost more than the read
-            staged, callback = [], partial(_with_images, staged, callback)
-        inline = self._try_inline(fragments, staged)
+        if staged:  # restoring the images of other tables would cost more than the statement
+            staged = _images_of(fragments, staged)
+            callback = partial(_with_other_images, active.staged, staged, callback)
+        inline = self._try_inline(fragments, staged, active.is_interactive)
         if inline is not None or active.prepares:  # a step that prepares waits for no worker either
             callback(inline or Evaluation([], [], WOULD_WAIT))
             return
@@ -580,16 +582,25 @@ class StatementRunner:
         work = Evaluate(list(fragments), list(staged))
         active.stop = self._host.work(work, ids.owner_of(active.txn), remaining_ms, on_result)
 
-    def _try_inline(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> Evaluation | None:
+    def _try_inline(self, fragments: Sequence[Fragment], staged: Sequence[Image], may_scan: bool) -> Evaluation | None:
         """Tries the event loop. If a worker is needed, flushes the store for it and returns None."""
         try:
-            if limits.may_run_inline(fragments):
+            if limits.may_run_inline(fragments) or (may_scan and self._scans_few_rows(fragments)):
                 with suppress(BudgetExceeded):
                     return self._state.evaluate(fragments, staged, limits.INLINE_BUDGET_MS)
             self._state.flush()
         except StoreBlocked as error:
             return Evaluation([], [], error.info)
         return None
+
+    def _scans_few_rows(self, fragments: Sequence[Fragment]) -> bool:
+        """An application's tests scan tiny tables within transactions, which a worker would have to copy first."""
+        scans = [each for each in fragments if not (each.point or each.is_narrow)]
+        if not 0 < len(scans) <= limits.MAX_INLINE_SCANS or any(each.ddl is not None for each in scans):
+            return False
+        return limits.may_run_inline([replace(each, is_narrow=True) for each in fragments]) and all(
+            self._state.engine.is_small(table) for each in scans for table, _ in each.tables
+        )
 
     def _on_evaluated(self, active: ActiveTxn, evaluation: Evaluation, row_locks: LockList) -> None:
         participant = self._participant
@@ -602,7 +613,9 @@ class StatementRunner:
             return
         active.rows, active.images = evaluation.rows, evaluation.images
         held = participant.locks.held_by(active.txn)
-        changed = [] if active.images == active.staged else active.images  # the earlier steps have locked theirs
+        changed = active.images
+        if active.staged:  # the earlier steps have locked theirs
+            changed = _images_of([each for each in active.fragments if each.writes], changed)
         required = row_locks + lock_planning.image_locks(self._state.engine, held, changed)
         if active.finish == KEEP_OPEN:
             required += participant.spiller.table_locks(active.txn, active.images)
@@ -634,15 +647,20 @@ def _at_snapshot(fragment: Fragment, held: Mapping[Resource, int]) -> Fragment:
     )
 
 
-def _reads_other_tables(fragments: Sequence[Fragment], staged: Sequence[Image]) -> bool:
-    if any(each.writes or each.ddl is not None for each in fragments):
-        return False
+def _images_of(fragments: Sequence[Fragment], images: Sequence[Image]) -> list[Image]:
     tables = {table for each in fragments for table, _ in each.tables}
-    return not any(image.table in tables for image in staged)
+    return [image for image in images if image.table in tables]
 
 
-def _with_images(images: Sequence[Image], callback: Callable[[Evaluation], None], found: Evaluation) -> None:
-    callback(found if found.error is not None else Evaluation(found.rows, list(images)))
+def _with_other_images(
+    images: Sequence[Image], restored: list[Image], callback: Callable[[Evaluation], None], found: Evaluation
+) -> None:
+    """Completes an evaluation that has got only the `restored` ones of the transaction's `images`."""
+    if found.error is not None:
+        callback(found)
+    else:
+        tables = {image.table for image in restored}
+        callback(Evaluation(found.rows, [image for image in images if image.table not in tables] + found.images))
 
 
 class StepRunner:
