@@ -121,7 +121,9 @@ class EmbeddedDatabase:
         self.literals: list[int] = []  # the same; see `OidResolver`
         self._loaded: dict[str, LoadedEntry] = {}
         self.read_loaded()
-        self._objects: ObjectNames | None = None
+        self._objects: ObjectNames = {}
+        self._newest_id = 0  # among these, apart from the renumbered ones
+        self._has_new_objects = True
         self._names: dict[tuple[str, str], str] = {}
         self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._loaded.values()), MAX_DEAD_ROWS))
         self._dead_entries = 0
@@ -160,6 +162,8 @@ class EmbeddedDatabase:
             for at in range(0, len(script), LOAD_BATCH_SIZE):
                 self._commit(script[at : at + LOAD_BATCH_SIZE])
             self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
+            gone = set(names)
+            self._objects = {id: it for id, it in self._objects.items() if it.name not in gone and it.table not in gone}
         for name in names:
             del self._dead_rows[self._loaded.pop(name).sql_name]
         return not any(each.kind in (*self._renumbered, EXTENSION) for each in drops)
@@ -319,7 +323,7 @@ class EmbeddedDatabase:
         return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
 
     def _commit(self, statements: list[str]) -> None:
-        self._objects = None
+        self._has_new_objects = True
         self._dead_entries += len(statements)
         self.connection.commit(";\n".join(statements))
 
@@ -361,24 +365,24 @@ class EmbeddedDatabase:
     # -- ids
 
     def objects(self) -> ObjectNames:
-        if self._objects is None:
-            self._objects = self.read_objects()
+        if self._has_new_objects:
+            self._objects, self._has_new_objects = self.read_objects([]), False
+            self._newest_id = max(filter(FIRST_TYPE_ID.__gt__, map(int, self._objects)), default=0)
         return self._objects
 
-    def read_objects(self) -> ObjectNames:
-        """Lists them in the order of their creation, in which new entries then get their ids."""
-        rows = self.connection.rows(_OBJECTS)
-        names = {id: name_in_catalog(kind, schema, word + suffix) for id, kind, schema, word, _, suffix in rows}
-        found = {
-            id: ObjectName(
-                kind,
-                f"{names[owner]}/{short_name}{suffix}" if kind in (FOREIGN_KEY, TRIGGER) else names[id],
-                short_name,
-                names.get(owner, ""),
-            )
-            for id, kind, _, short_name, owner, suffix in rows
-        }
-        return {id: _in_namespace(each, self.entries.namespace) for id, each in found.items()}
+    def read_objects(self, ids: list[str]) -> ObjectNames:
+        """Returns `objects` after DDL that has added some, and may have changed or dropped those with these ids. New
+        ones come in the order of their creation, in which their entries then get their ids."""
+        rows = self.connection.rows(f"SELECT * FROM txstore_list_objects('{{{','.join(ids)}}}', {self._newest_id})")
+        found, namespace = dict(self._objects), self.entries.namespace
+        for id in ids:
+            found.pop(id, None)
+        for id, kind, schema, word, owner, suffix in rows:  # a table is older than its parts
+            table = found[owner].name.removeprefix(namespace) if owner in found else ""
+            is_part = kind in (FOREIGN_KEY, TRIGGER)
+            name = f"{table}/{word}{suffix}" if is_part else name_in_catalog(kind, schema, word + suffix)
+            found[id] = _in_namespace(ObjectName(kind, name, word, table), namespace)
+        return found
 
     def entry_of(self, id: str) -> TableDef | None:
         found = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
@@ -439,9 +443,6 @@ class EmbeddedDatabase:
         return self._names[query, id]
 
 
-# The suffix tells overloads apart, and a trigger from a foreign key.
-_OBJECTS = f"""SELECT *, CASE WHEN kind IN {ROUTINES} THEN txstore_arguments(id)
-    WHEN kind = 'trigger' THEN ' trigger' END FROM txstore_objects ORDER BY id"""
 _decode_collation = msgspec.json.Decoder(collations.Collation).decode
 
 _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,

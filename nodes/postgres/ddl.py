@@ -209,7 +209,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             database.connection.run(suspend_rules_sql([]))
         for number, sql in enumerate(self.request.statements):
             stmt = run_ddl(database, number, sql, self.request.times)
-            previous, objects = objects, database.read_objects()
+            previous, objects = objects, database.read_objects(ids)
             if stmt.name_list is not None:
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:

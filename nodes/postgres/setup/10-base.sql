@@ -471,7 +471,8 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
         'folded_by', (SELECT oid FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic),
         'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,
         'before', array_to_string(attmissingval, ''), 'comment', txstore_comment(
-            format('COLUMN %s.%I', attrelid::regclass, attname), col_description(attrelid, attnum)),
+            format('COLUMN %s.%I', attrelid::regclass, attname), (SELECT description FROM pg_description
+                WHERE (objoid, classoid, objsubid) = (attrelid, 'pg_class'::regclass, attnum))),
         'sql', concat_ws(' ', quote_ident(attname), format_type(atttypid, atttypmod),
             CASE WHEN attcollation NOT IN (0, 100) OR attcollation <> (SELECT typcollation FROM pg_type WHERE oid = atttypid)
                 THEN 'COLLATE ' || attcollation::regcollation END,
