@@ -122,6 +122,7 @@ class EmbeddedDatabase:
         self._loaded: dict[str, LoadedEntry] = {}
         self.read_loaded()
         self._objects: ObjectNames = {}
+        self._compared: dict[str, tuple[str, TableDef | None, Roles]] = {}  # digests, and what they have matched
         self._newest_id = 0  # among these, apart from the renumbered ones
         self._has_new_objects = True
         self._names: dict[tuple[str, str], str] = {}
@@ -148,7 +149,7 @@ class EmbeddedDatabase:
         if entries.has_code:
             self.connection.watch()
         self._note_missing_extensions()
-        stale = {name for name, loaded in self._loaded.items() if loaded.digest != self._digest(entries.table(name))}
+        stale = self._stale_names()
         names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
         drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
         script = [
@@ -167,6 +168,17 @@ class EmbeddedDatabase:
         for name in names:
             del self._dead_rows[self._loaded.pop(name).sql_name]
         return not any(each.kind in (*self._renumbered, EXTENSION) for each in drops)
+
+    def _stale_names(self) -> set[str]:
+        """Digests only what has changed since the last call, because a migration calls it for each statement."""
+        known = self._compared
+        self._compared = {
+            name: (each.digest, self.entries.table(name), self.roles) for name, each in self._loaded.items()
+        }
+        stale = {name for name, it in self._compared.items() if known.get(name) != it and it[0] != self._digest(it[1])}
+        for name in stale:
+            del self._compared[name]
+        return stale
 
     def _note_missing_extensions(self) -> None:
         names = {each.short_name for each in self.entries.implicit.values() if each.kind == EXTENSION}

@@ -89,10 +89,10 @@ def read(sql: str, style: int) -> StatementText:
 
 def identifiers_in(sql: str) -> set[str]:
     """Returns every word that may name a schema object, even within a string such as in `nextval('name')`."""
-    names = set(map(name, _WORD.findall(sql)))
+    names = set(map(name, set(_WORD.findall(sql))))
     tokens = tokenize(sql) if '"' in sql or "'" in sql or _DOLLAR_TAG.search(sql) else []
-    for token in (each for each in tokens if '"' in each.text):
-        names.update(_quoted_names(token.text))
+    for lexeme in {each.text for each in tokens if '"' in each.text}:
+        names.update(_quoted_names(lexeme))
     for parts in quoted_parts(tokens):
         plain_name = parts[0].text[0] == parts[0].text[-1] == '"'  # has no escapes, and was found above
         if plain_name or parts[-1].end - parts[0].start >= LONG_STRING:

@@ -11,8 +11,8 @@ from txstore.errors import TooLarge
 LONG_STRING = 2_000  # characters
 
 _TOKEN = re.compile(
-    r"""\s++|--[^\r\n]*+|(?P<comment>/\*)|(?P<token>[eE]'(?:[^'\\]++|\\.|'')*+'?|(?:'[^']*+'?)++|(?:"[^"]*+"?)++
-    |(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)|::|[:$]?\w[\w$]*+|.)""",
+    r"""\ ?(?:\s++|--[^\r\n]*+|(?P<comment>/\*)|(?P<token>[eE]'(?:[^'\\]++|\\.|'')*+'?|(?:'[^']*+'?)++
+    |(?:"[^"]*+"?)++|(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)|::|[:$]?\w[\w$]*+|.))""",
     re.S | re.X,
 )
 _COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
@@ -39,10 +39,14 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
     at, end = 0, max_length or len(sql)
     while match := _TOKEN.match(sql, at):
         at = match.end()
+        depth = 0
         if text := match["token"]:
-            yield Token(text if text[-1] in "\"'" else text.translate(_LOWER), match.start(), at)
-            end += len(text) if max_length and is_long_string(text) else 0
-        depth = 1 if match["comment"] else 0
+            folded = text if text[-1] in "\"'" else text.lower() if text.isascii() else text.translate(_LOWER)
+            yield tuple.__new__(Token, (folded, at - len(text), at))  # Token() takes twice as long
+            if max_length and len(text) > LONG_STRING and is_long_string(text):
+                end += len(text)
+        elif match["comment"]:
+            depth = 1
         while depth and at <= end and (edge := _COMMENT_EDGE.search(sql, at)):
             depth, at = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]], edge.end()
         if at > end:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import apsw
 import msgspec
@@ -286,7 +287,7 @@ class SqliteEngine(SqliteStore):
             main.db.preupdate_hook(self._on_change)
             for fragment in fragments:
                 statement = fragment.statement
-                rows.append(self._run(fragment))
+                rows.append(self._run(fragment, budget_ms))
             return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, staged))
         except STORAGE_ERRORS as error:
             self.rollback()  # the savepoint may no longer exist
@@ -320,7 +321,7 @@ class SqliteEngine(SqliteStore):
     def _on_change(self, change: apsw.PreUpdate) -> None:
         self._changes.append((change.table_name, change.old, change.new))
 
-    def _run(self, fragment: Fragment) -> ShardRows:
+    def _run(self, fragment: Fragment, budget_ms: float) -> ShardRows:
         """Runs one fragment of an evaluation. Raises STATEMENT_ERRORS if the statement fails."""
         if fragment.ddl is not None:
             for table in as_change(fragment.ddl).put:
@@ -331,12 +332,19 @@ class SqliteEngine(SqliteStore):
             rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
             count = self._main.db.changes()
         else:
-            rows = self._main.run(fragment.sql, fragment.params, NO_TABLES)
+            rows = self._select(fragment, budget_ms)
             count = len(rows)
         check_counts(fragment, count, self._changes)
         if self._main.budget.is_exhausted():
             raise BudgetExceeded
         return ShardRows(rows, count)
+
+    def _select(self, fragment: Fragment, budget_ms: float) -> list[list[Any]]:
+        source = self._main if fragment.point or fragment.is_narrow else connection_for(fragment, self._main)
+        if source is self._main:
+            return source.run(fragment.sql, fragment.params, NO_TABLES)
+        with source.budget.limited_to(budget_ms):
+            return source.run(fragment.sql, fragment.params, NO_TABLES)
 
     # -- read
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:

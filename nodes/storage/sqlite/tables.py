@@ -223,11 +223,12 @@ class SqliteTables:
 
     def unmaterialized(self, fragments: Sequence[Fragment], staged: Sequence[Image]) -> dict[int, None]:
         """Returns the tables that are not materialized, although the fragments use them or a worker process has
-        evaluated `staged` images for them. DDL only uses the catalog table."""
+        evaluated `staged` images for them. DDL only uses the catalog table, and a scan reads an empty one in
+        memory."""
         written = dict.fromkeys([image.table for image in staged])
         found = {table: None for table in written if table in self._tables and not self._tables[table].is_materialized}
         for fragment in fragments:
-            for table, _ in fragment.tables:
+            for table, _ in fragment.tables if fragment.writes or fragment.point or fragment.is_narrow else []:
                 cached = self._tables.get(table)
                 if (
                     cached is not None
