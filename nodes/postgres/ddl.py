@@ -76,7 +76,7 @@ from nodes.sql.schema import (
 from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import database_commands
-from txstore.protocol.classifier import is_truncate
+from txstore.protocol.classifier import is_truncate, is_type_command
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import TimeSettings
 
@@ -165,6 +165,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
                 others = [each for each in dry_run.after.values() if each.name not in names]
                 taken = {each.short_name for each in others if database.entries.table(each.name)}
+                if not with_keys and any(each.kind == FOREIGN_KEY and each.short_name in taken for each in others):
+                    raise NeedsForeignKeys
                 if any(each.kind == EXTENSION for each in others):
                     members = text.identifiers_in(database.connection.rows(_MEMBERS)[0][0])
                     taken |= {each.short_name for each in database.entries.mentioned(members)}
@@ -172,7 +174,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                     return self._plan_with_fill(database, dry_run)
             finally:
                 database.roll_back()
-                if identifiers & {"type", "domain"} and database.connection.is_open:
+                if any(map(is_type_command, self.request.statements)) and database.connection.is_open:
                     # In the cached plans of setup/, a call may have become a cast to a type that is gone now.
                     database.connection.send("DISCARD PLANS")
             identifiers |= taken

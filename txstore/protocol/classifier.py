@@ -164,6 +164,10 @@ def is_refresh(sql: str) -> bool:
     return _first_tokens(sql, 1, skipping=";") == ["refresh"]
 
 
+def is_type_command(sql: str) -> bool:
+    return _first_tokens(sql, 2, skipping=";")[1:] in (["type"], ["domain"])
+
+
 def is_transaction_boundary(sql: str) -> bool:
     """Returns whether the first statement of a text starts, prepares or ends a transaction."""
     match _first_tokens(sql, 3, skipping=";"):

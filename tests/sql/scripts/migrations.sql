@@ -83,3 +83,17 @@ ALTER TABLE "owners" ALTER COLUMN "id" TYPE bigint USING "id"::bigint
 DELETE FROM owners -- fails
 ALTER TABLE pets ADD friend bigint DEFAULT 1 UNIQUE REFERENCES owners ON DELETE SET DEFAULT
 SELECT * FROM pets
+-- A change reaches the foreign keys that it does not name, also in another schema.
+CREATE SCHEMA far
+CREATE TABLE hub (spare int, id int PRIMARY KEY)
+CREATE TABLE far.spoke (hub int REFERENCES hub ON DELETE CASCADE)
+INSERT INTO hub VALUES (0, 1), (0, 2)
+INSERT INTO far.spoke VALUES (1), (2)
+ALTER TABLE hub DROP spare
+DELETE FROM hub WHERE id = 2
+ALTER TABLE hub ALTER id TYPE bigint
+ALTER TABLE hub RENAME id TO key
+ALTER TABLE hub DROP CONSTRAINT hub_pkey -- fails
+INSERT INTO far.spoke VALUES (2) -- fails
+ALTER TABLE hub DROP CONSTRAINT hub_pkey CASCADE
+INSERT INTO far.spoke VALUES (2)
