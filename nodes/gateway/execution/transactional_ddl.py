@@ -189,7 +189,7 @@ class _TxnSchemaChanger(SchemaChanger):
         if not self._min_version or not self._locked.issuperset(fragment.locks):
             self._refuse_coordination_tables(fragment.locks)
             await self._lock(fragment.locks, ddl)
-        if change.commit.catalog[0].catalog < self._min_version:
+        if self._predates_locks(change):
             return False
         await access.with_verified_errors(self._run_pending_checks(set(ddl.ids), access), self._deadline)
         return await super()._advance(change, access)
@@ -201,7 +201,7 @@ class _TxnSchemaChanger(SchemaChanger):
         answers = await access.run(dict.fromkeys(shards, measurements), self._deadline)
         if not self._locked.issuperset(locks := [each.locks[0] for each in measurements]):
             await self._on_locked(locks)
-        if change.commit.catalog[0].catalog < self._min_version:
+        if self._predates_locks(change):
             return False
         sizes = [(at, row) for shard in shards for at, each in enumerate(decoded(answers[shard])) for row in each.rows]
         rows, size = (sum([row[column] for _, row in sizes]) for column in (0, 1))
@@ -233,6 +233,9 @@ class _TxnSchemaChanger(SchemaChanger):
             await txn.access.run({shard_of(sequence, self._context.shards): [locking]}, self._deadline)
             txn.sequences.adopt(sequence)
         await self._on_locked(locks)
+
+    def _predates_locks(self, change: DdlPlan) -> bool:
+        return change.commit.catalog[0].catalog < self._min_version
 
     async def _on_locked(self, locks: list[Lock]) -> None:
         await self._statements.refresh_catalog(self._deadline)
