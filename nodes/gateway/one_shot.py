@@ -57,6 +57,7 @@ from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BLOCK, BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
+from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import Fragment
 from txstore.errors import (
     DID_NOT_HAPPEN,
@@ -158,7 +159,7 @@ class OneShotRequest:
                 self._gateway.snapshots.refuse_cancelled(self.user, self.request.load_ts)
             reply = await self._execute()
         except StoreError as error:
-            failure = error
+            failure = _read_only() if self.request.read_only and DENIED_WRITE in error.info.detail else error
         else:
             return reply if isinstance(reply, Reply) else self._replay(reply)
         if self._idempotency_key is not None:
@@ -222,7 +223,7 @@ class OneShotRequest:
             message = f"the session token is {request.session_token}, and the newest timestamp is {newest_ts}"
             raise BadRequest(f"{message}: it is not a token of this cluster", sqlstate="22023")
         if request.read_only and not reads_only:
-            raise BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")
+            raise _read_only()
         needs_locks = not reads_only or request.read_only is False or self._idempotency_key is not None
         if needs_locks and (self._as_of is not None or request.max_staleness_ms):
             which = "as_of" if self._as_of is not None else "max_staleness_ms"
@@ -596,3 +597,7 @@ class OneShotRequest:
             raise response
         response.ts = max(response.ts, self.request.session_token)
         return response
+
+
+def _read_only() -> BadRequest:
+    return BadRequest("the transaction is read only, and a statement writes or locks rows", sqlstate="25006")

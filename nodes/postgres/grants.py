@@ -11,14 +11,14 @@ from msgspec.structs import replace
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter, leave
 from nodes.postgres.database import EmbeddedDatabase
-from nodes.postgres.privileges import OWNED_KINDS, database_sql, hand_over_sql
+from nodes.postgres.privileges import OWNED_KINDS, as_json, database_sql, hand_over_sql
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, require_database
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, with_owner
-from nodes.sql.schema import TableDef, quote
+from nodes.sql.schema import SCHEMA, TableDef, quote
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.classifier import changes_privileges
 from txstore.protocol.lexer import name, tokenize
@@ -26,6 +26,7 @@ from txstore.protocol.roles import ADMIN, Privileges
 
 _WITHOUT_ENTRIES = (["language"], ["parameter"], ["tablespace"], ["large", "object"], ["foreign"])
 _AFTER_A_TABLE = (["to"], ["from"], [","], ["."])
+_REVOKED_MEMBERS = "SELECT oid FROM pg_proc WHERE oid >= 16384 AND proowner = 10 AND proacl IS NOT NULL"
 _PUBLIC_ID = 2200
 _BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
 
@@ -36,16 +37,22 @@ def _lexemes(sql: str) -> list[str]:
     return found if changes_privileges(found) else []
 
 
-def _is_bulk(lexemes: list[str]) -> bool:
-    return lexemes[1:2] == ["owned"] or ("on", "all") in pairwise(lexemes)
-
-
 def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
-    """Returns the short names of what the statements may change without naming it. The store's own tables stay."""
-    if not any(_is_bulk(_lexemes(sql)) for sql in statements):
-        return set()
-    owned = [each for each in entries.by_name.values() if each.kind in OWNED_KINDS and not each.job_id]
-    return {each.short_name for each in owned if not each.name.startswith(RESERVED_PREFIX)}
+    """Returns identifiers for what the statements may change without naming it. The store's own tables stay."""
+    found = set[str]()
+    for lexemes in map(_lexemes, statements):
+        is_by_owner = lexemes[1:2] == ["owned"]
+        if is_by_owner or ("on", "all") in pairwise(lexemes):
+            for each in entries.by_name.values():
+                # The objects of another schema than public come with that schema.
+                is_needed = is_by_owner or all(it.kind != SCHEMA for it in (each, *entries.dependencies(each)))
+                if (
+                    is_needed
+                    and each.kind in OWNED_KINDS
+                    and not (each.job_id or each.name.startswith(RESERVED_PREFIX))
+                ):
+                    found |= {each.short_name, each.kind} if is_by_owner else {each.short_name}
+    return found
 
 
 def prepare(database: EmbeddedDatabase, sql: str) -> None:
@@ -61,15 +68,23 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
         raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
     if (lexemes[0] == "reassign" or lexemes[-3:-1] == ["owner", "to"]) and database.is_admin:
         database.connection.run(f"CALL pg_catalog.txstore_let_own({quote_literal(name(lexemes[-1]))}, {ADMIN})")
-    if ("on", "all") in pairwise(lexemes):  # PostgreSQL would refuse the statement because of the store's own tables
-        loaded = [database.entries.table(each.name) for each in database.objects().values()]
-        own = [each for each in loaded if each and each.name.startswith(RESERVED_PREFIX)]
-        owner = Privileges(database.context.role_id)
-        database.connection.run("; ".join([hand_over_sql(each, owner, False) for each in own]))
+    if ("on", "all") in pairwise(lexemes):
+        _lend_unrecorded(database)
     elif target and any(
         each.name.startswith(RESERVED_PREFIX) for each in database.entries.mentioned(set(map(name, target)))
     ):
         raise BadRequest("permission denied for the store's own tables", sqlstate="42501")
+
+
+def _lend_unrecorded(database: EmbeddedDatabase) -> None:
+    """PostgreSQL would refuse ON ALL because of the store's own tables, or of a function that an extension must not
+    offer. So the role owns them until the rollback."""
+    owner = Privileges(database.context.role_id)
+    loaded = [database.entries.table(each.name) for each in database.objects().values()]
+    script = [hand_over_sql(each, owner, False) for each in loaded if each and each.name.startswith(RESERVED_PREFIX)]
+    for (id,) in database.connection.rows(_REVOKED_MEMBERS):
+        script.append(f"CALL txstore_set_privileges({id}, 'function', {as_json(owner)})")
+    database.connection.run("; ".join(script))
 
 
 def describe(database: EmbeddedDatabase, objects: dict[str, PgObject]) -> None:

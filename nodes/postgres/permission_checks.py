@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.privileges import OWNED_KINDS
 from nodes.sql import tree
 from nodes.sql.plan import Plan
-from nodes.sql.privileges import ROLES_ENTRY
+from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
 from nodes.sql.schema import VIEW, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported
@@ -24,17 +25,28 @@ def check(
     """Sets `plan.grants`, and `plan.denial` if a privilege is missing. `explain` starts PostgreSQL's executor."""
     _refuse_hidden_tables(query)
     role = database.context.role_id
-    if role != ADMIN or any(each.kind == VIEW for each in loaded):  # a view has the privileges of its owner
+    # A view uses the privileges of its owner.
+    has_views = any(each.kind == VIEW and each.privileges.owner != ADMIN for each in loaded)
+    if role != ADMIN or has_views:
         plan.grants = [(ROLES_ENTRY, database.roles.version)]
-    if database.is_admin and all(each.privileges.acl is None for each in loaded):
+    if database.is_admin and not has_views:
         return
-    plan.grants += [(each.name, each.version) for each in (*loaded, database.public_schema, database.entries.database)]
+    owned = [each for each in loaded if each.kind in OWNED_KINDS]
+    plan.grants += [(each.name, each.version) for each in (*owned, database.public_schema, database.entries.database)]
     try:
         _check_sequences(database, explain())
     except BadRequest as error:
         if error.info.sqlstate != "42501":
             raise
+        if not plan.is_explained and any(_writes(database, node) for node in tree.walk(query)):
+            error.info.detail = {**error.info.detail, DENIED_WRITE: True}
         plan.denial, plan.is_reusable = error.info, False
+
+
+def _writes(database: EmbeddedDatabase, node: Node) -> bool:
+    if node[""] == "FUNCEXPR":
+        return database.function(node["funcid"]) in _SEQUENCE_PRIVILEGES
+    return node[""] == "QUERY" and (node["resultRelation"] != "0" or bool(node["rowMarks"]))
 
 
 def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:

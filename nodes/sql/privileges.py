@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from nodes.sql.schema import BIGINT, SCHEMA, TABLE, ColumnDef, RolesDef, TableDef
+from nodes.sql.schema import BIGINT, ROUTINES, SCHEMA, TABLE, ColumnDef, RolesDef, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
@@ -31,6 +31,7 @@ from txstore.protocol.roles import (
 
 ROLES_ENTRY = "txstore_system_roles"
 FIRST_UNPINNED_ID = 12_000  # PUBLIC and PostgreSQL's predefined roles have lower ids
+DENIED_WRITE = "writes"  # this detail marks the denial of a statement that also needs the right to write at all
 PUBLIC_SCHEMA = "public."
 PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/public_schema.py)
 
@@ -138,7 +139,7 @@ def _carried_back(old: TableDef, new: TableDef | None) -> Privileges:
     more with its old definition, and a column's name may have meant another column."""
     then = old.privileges
     if new is None:
-        return Privileges(then.owner, then.acl and tuple([it for it in then.acl if it.grantee == then.owner]))
+        return _narrowed(old, ())
     now = new.privileges
     if old.version == new.version:
         return now
@@ -147,4 +148,12 @@ def _carried_back(old: TableDef, new: TableDef | None) -> Privileges:
         return replace(now, columns=tuple([each for each in now.columns if each[0] in same]))
     if old.script == new.script or then == now:
         return now
-    return Privileges(then.owner, tuple([each for each in now.acl or () if each in (then.acl or ())]))
+    return _narrowed(old, now.acl or ())
+
+
+def _narrowed(old: TableDef, kept: Acl) -> Privileges:
+    """Leaves the owner's privileges, and the `kept` ones. By default, everybody may run a routine."""
+    owner, acl = old.privileges.owner, old.privileges.acl
+    if acl is None and old.kind in ROUTINES and "SECURITY DEFINER" in old.script:
+        acl = (Grant(owner, owner, "EXECUTE"),)
+    return Privileges(owner, acl and tuple([each for each in acl if each.grantee == owner or each in kept]))

@@ -253,11 +253,9 @@ def _strip_ddl_clauses(tokens: list[Token], edits: list[tuple[Token, str]]) -> t
         raise NotSupported(f"COMMENT ON {lexemes[2].upper()}")
     if lexemes[:2] == ["create", "schema"] and {"create", "grant"} & set(lexemes[2:]):
         raise NotSupported("statements within CREATE SCHEMA: send them as a list")
-    if lexemes[:2] == ["create", "schema"] and lexemes[-3:-1] in (
-        ["schema", "authorization"],
-        ["exists", "authorization"],
-    ):
-        raise NotSupported("CREATE SCHEMA AUTHORIZATION: name the schema")
+    is_unnamed = lexemes[-3:-1] in (["schema", "authorization"], ["exists", "authorization"])
+    if is_unnamed and lexemes[-1] in ("current_user", "current_role", "session_user"):
+        raise NotSupported(f"CREATE SCHEMA AUTHORIZATION {lexemes[-1].upper()}: name the schema")
     if lexemes[:2] == ["alter", "schema"] and "rename" in lexemes and "public" in identifiers_in(" ".join(lexemes)):
         raise NotSupported("renaming a schema from or to public: move its objects with SET SCHEMA")
     if lexemes[:3] == ["reindex", "table", "concurrently"]:

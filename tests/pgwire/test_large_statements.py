@@ -18,6 +18,7 @@ from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
+from txstore.protocol.ids import MAX_USER
 from txstore.protocol.requests import ASK_FOR_PAGES, MAX_TIMEOUT_MS, Request, Statement
 from txstore.protocol.workload import LOADING
 from txstore.server.pgwire.settings import SessionSettings
@@ -301,11 +302,11 @@ def test_a_load_shows_its_progress_and_can_be_cancelled(server):
 def test_unread_results_of_one_user_leave_room_for_others(server):
     sql = "SELECT generate_series(1, 1000), repeat('x', 10000)"
     with server.cluster.client(3) as client:
-        assert client.on_behalf_of(7).page(sql).next
+        assert client.on_behalf_of(MAX_USER).page(sql).next
         with pytest.raises(TooLarge, match="this user's"):
-            client.on_behalf_of(7).page(sql)
+            client.on_behalf_of(MAX_USER).page(sql)
         eventually(lambda: len(list(directory_of(server.cluster, 3).glob("temp/*"))) == 1)
-        assert client.on_behalf_of(8).page(sql).next
+        assert client.on_behalf_of(1).page(sql).next
 
 
 # -- cached tables

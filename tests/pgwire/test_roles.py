@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -9,8 +10,13 @@ from typing import Any
 import psycopg
 import pytest
 
+from nodes.postgres.server import installation
+from tests.support.cluster import ROOT
+from tests.support.docs import examples
 from tests.support.reference import reference
+from tests.support.rest import ApiClient, http_client
 from tests.support.sql_server import PASSWORD, SqlServer
+from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.applications import role_right
@@ -101,3 +107,87 @@ def test_a_user_and_an_application_get_only_what_their_role_has(
         assert sqlstate(application.query, "TABLE inbox") == sqlstate(application.changes, "inbox") == DENIED
         forged = Statement("TABLE inbox", context=StatementContext(role="postgres"))
         assert sqlstate(application.submit, Request([forged])) == DENIED
+
+
+@pytest.mark.long
+def test_the_guide_runs_and_its_dump_restores_owners_and_privileges(server: SqlServer) -> None:
+    def run(program: str, *arguments: str, stdin: str = "") -> str:
+        command = [installation() / program, *arguments]
+        done = subprocess.run(
+            command, env=server.environment(), input=stdin, capture_output=True, text=True, timeout=3 * TIMEOUT_S
+        )
+        assert (done.returncode, done.stderr) == (0, "")
+        return done.stdout
+
+    listings = "\n\\du\n\\drg\n\\dn+ oven\n\\dt oven.*\n\\dp oven.*\n\\ddp oven\n"
+    run("psql", stdin="".join(code for code, _ in examples(ROOT / "docs/how-to/privileges.md", "sql")))
+    before, dump = run("psql", stdin=listings), run("pg_dump", "--schema=oven")
+    run("psql", stdin=f"SET client_min_messages = error; DROP SCHEMA oven CASCADE;\n{dump}")
+    assert "analysts=r/bakery" in before
+    assert run("psql", stdin=listings) == before
+
+
+@pytest.mark.long
+def test_rest_admits_a_user_of_the_admin_by_its_privileges(
+    server: SqlServer, connection: psycopg.Connection[Any]
+) -> None:
+    def recreate() -> ApiClient:
+        code = "User.objects.filter(username='eve').delete(); from knox.models import AuthToken"
+        code += "; print(AuthToken.objects.create(User.objects.create_user('eve'))[1])"
+        return ApiClient(server.web.address, server.web.manage("shell", "--verbosity", "0", "-c", code).strip())
+
+    def statuses(eve: ApiClient) -> list[int]:
+        paths = ("rows/memos", "changes/memos", "transactions")
+        statements = [eve.transact((sql, [])) for sql in ("TABLE memos", "INSERT INTO memos VALUES (1)")]
+        return [each.status for each in (*statements, *[eve.request("GET", f"/api/v1/{it}") for it in paths])]
+
+    connection.execute("CREATE TABLE memos (a int); CREATE TABLE diary (a int)")
+    server.web.start()
+    try:
+        assert statuses(eve := recreate()) == [403] * 5
+        connection.execute("GRANT SELECT ON memos TO eve")
+        assert statuses(eve) == [200, 403, 200, 200, 403]
+        connection.execute("ALTER TABLE memos OWNER TO eve")
+        assert statuses(eve) == [200, 200, 200, 200, 403]
+        eve = recreate()
+        connection.execute("GRANT ALL ON diary TO eve")
+        assert statuses(eve) == [400, 400, 400, 400, 403]
+        assert outcome(connection, "SELECT tableowner FROM pg_tables WHERE tablename = 'memos'") == [
+            ("txstore_orphan",)
+        ]
+        _check_stream_ends(server, connection, eve)
+    finally:
+        server.web.stop()
+
+
+def _check_stream_ends(server: SqlServer, connection: psycopg.Connection[Any], eve: ApiClient) -> None:
+    """The stream of a user who keeps the privilege must not feed one who has lost it."""
+    request = {"method": "GET", "url": "/api/v1/changes/diary", "headers": {"Accept": "text/event-stream"}}
+    with (
+        http_client(eve.address, server.web.token) as first,
+        first.stream(**request),
+        http_client(eve.address, eve.token) as second,
+        second.stream(**request) as stream,
+    ):
+        lines = stream.iter_lines()
+        connection.execute("INSERT INTO diary VALUES (1)")
+        assert any('"a":1' in line for line in lines)
+        connection.execute("REVOKE SELECT ON diary FROM eve")
+        connection.execute("INSERT INTO diary VALUES (2)")
+        assert not any('"a":2' in line for line in lines)
+
+
+@pytest.mark.long
+def test_connect_is_checked_at_the_log_in_and_afterwards(
+    server: SqlServer, connection: psycopg.Connection[Any]
+) -> None:
+    add_user(connection, "finn")
+    connection.execute("CREATE DATABASE club")
+    with server.connect("finn", dbname="club") as finn:
+        verifier = finn.pgconn.encrypt_password(b"changed", b"finn", b"scram-sha-256").decode()
+        finn.execute(f"ALTER USER CURRENT_USER PASSWORD '{verifier}'")
+        connection.execute("REVOKE CONNECT ON DATABASE club FROM PUBLIC")
+        assert outcome(finn, "SELECT 1 + 1") == DENIED
+    with pytest.raises(psycopg.OperationalError, match='permission denied for database "club"'):
+        server.connect("finn", dbname="club", password="changed")
+    connection.execute("DROP DATABASE club")

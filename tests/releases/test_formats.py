@@ -50,6 +50,11 @@ PLANNED: dict[str, list[str]] = {
         "TableDef.gaps is new",
         "UnprepareTxn is new",
         *[
+            f"{place and f'PrepareTxn.ddl: {place}: '}TableDef.{field} is new"
+            for place in ("", "AddColumns.table", "Change.put: VarTupleType.0", "CreateTable.table")
+            for field in ("privileges", "detail: RolesDef")
+        ],
+        *[
             f"{place}TableDef.detail: Index.{field} is new"
             for place in (
                 "",

@@ -32,6 +32,7 @@ from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.inline.evaluation import FALLBACKS
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
+from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.storage.merge import results_of
@@ -106,6 +107,8 @@ class StatementProcessor:
             await self._refresh_roles(statements, user, deadline)
             is_current = True
         if found.error is not None:
+            if DENIED_WRITE in found.error.detail and applications.WRITE in statements[found.error.statement].lacks:
+                raise missing_right(applications.WRITE)
             raise StoreError.of(found.error)
         for at, bound in enumerate(found.bounds):
             check_reserved_table(bound.reserved_table, user)

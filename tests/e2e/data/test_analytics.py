@@ -138,4 +138,4 @@ def test_a_worker_that_has_lost_its_task_stores_nothing_and_attempts_are_limited
 def test_a_user_cannot_choose_the_code_that_workers_run(client: Cluster, job: str) -> None:
     for sql in ("UPDATE txstore_map_tasks SET definition = ''", "DROP TABLE txstore_map_tasks"):
         with pytest.raises(BadRequest, match="permission denied"):
-            client.on_behalf_of(7).execute(sql)
+            client.on_behalf_of(1).execute(sql)

@@ -341,4 +341,4 @@ def test_a_sequence_continues_whatever_its_name(client: Cluster) -> None:
     client.load("numbered_by_name", [{"id": 5}])
     assert client.execute("INSERT INTO numbered_by_name DEFAULT VALUES RETURNING id").rows[0][0] > 5
     with pytest.raises(BadRequest):
-        client.on_behalf_of(5).execute("CREATE SEQUENCE txstore_loaded")
+        client.on_behalf_of(1).execute("CREATE SEQUENCE txstore_loaded")

@@ -113,7 +113,7 @@ def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
     sql = "SELECT count(*) FROM texts WHERE " + " OR ".join(f"CAST(id + {n} AS TEXT) || $1 LIKE $2" for n in range(10))
     rest = ApiClient(web.address, web.token)
     with ThreadPoolExecutor() as threads, local_cluster.client(3) as other:
-        read = threads.submit(other.on_behalf_of(77).query, sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"], TIMEOUT_S)
+        read = threads.submit(other.on_behalf_of(1).query, sql, ["ab" * 2_000, "%" + "a_" * 100 + "c%"], TIMEOUT_S)
 
         def listed() -> list[dict[str, str]]:
             assert not read.done(), read.result()
@@ -121,12 +121,12 @@ def test_a_long_read_has_an_id_by_which_its_user_or_an_operator_ends_it(
             return [each for each in found if (each["statements"], each["state"]) == ([sql], READING)]
 
         (found,) = eventually(listed)
-        assert (found["node"], found["user"]) == ("n3", "user 77")
+        assert (found["node"], found["user"]) == ("n3", "admin")
         with pytest.raises(Forbidden):
             client.on_behalf_of(78).cancel(found["id"])
         assert rest.request("DELETE", f"/api/v1/transactions/{found['id']}").body["ended"]
         assert read.exception().info.sqlstate == "57014"
-        assert not client.on_behalf_of(77).cancel(found["id"])
+        assert not client.on_behalf_of(1).cancel(found["id"])
 
 
 def test_every_node_can_search_a_table_as_soon_as_it_exists(local_cluster: LocalCluster, client: Cluster) -> None:

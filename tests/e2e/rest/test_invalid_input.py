@@ -105,7 +105,7 @@ UNSUPPORTED = [
     "VACUUM",
     "COPY kept TO STDOUT",
     "LISTEN x",
-    "GRANT ALL ON kept TO bob",
+    "CREATE ROLE bob",
     "PRAGMA journal_mode = DELETE",
     "ATTACH DATABASE 'x' AS y",
     "SELECT load_extension('x')",

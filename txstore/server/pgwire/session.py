@@ -56,7 +56,7 @@ class SqlSession:
     ) -> None:
         self.user, self.pid, self.channel = user, pid, channel
         channel.time_slicer = user.time_slicer
-        self.settings = SessionSettings(user.account.name, pid, database)
+        self.settings = SessionSettings(user.account.role_name, pid, database)
         self._databases = databases
         locks = advisory_locks.AdvisoryLocks(user, self.settings, client, self._on_lock_lost)
         on_lost = partial(self.terminate, "the temporary tables are lost, because their lease could not be renewed")
@@ -345,7 +345,7 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
         case "pg_advisory_unlock_all", []:
             await session.transactions.locks.release(is_xact=False)
             return ""
-    name = session.user.account.name
+    name = session.user.account.role_name
     server_values = {
         "current_user": session.settings.current_user,
         "session_user": name,

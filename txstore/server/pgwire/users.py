@@ -21,7 +21,7 @@ from txstore.server.accounts import scram
 from txstore.server.accounts.admission import PERMISSIONS, is_admitted
 from txstore.server.models import RoleOptions
 from txstore.server.pgwire.errors import FatalError
-from txstore.server.state import follower, remote, replica
+from txstore.server.state import follower, remote, replica, roles
 
 RECHECK_INTERVAL_S = 5.0
 MAX_CONNECTIONS = 1_000
@@ -47,6 +47,10 @@ class Account(NamedTuple):
     verifier: scram.Verifier | None
     settings: tuple[tuple[str, str], ...] = ()  # from ALTER ROLE … SET
     granted: tuple[str, ...] = ()  # what only its privileges admit it to
+
+    @property
+    def role_name(self) -> str:
+        return roles.role_name(self.name, FIRST_USER + self.id)
 
 
 class CancellableSession(Protocol):
@@ -81,6 +85,7 @@ def look_up(known: Account | None = None, **condition: object) -> Account | None
     Raises Unavailable."""
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
+        follower.wait_for_start()
     replica.require_current_users()
     user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
     if user is None:

@@ -27,6 +27,7 @@ changed = Signal()
 """Is sent with each model whose rows any process on any host has changed."""
 
 _lock = threading.Lock()
+_first_round = threading.Event()
 _current_at = 0.0  # the replica has all that was committed before this time of the monotonic clock
 _announced: remote.Head = {}
 
@@ -48,7 +49,14 @@ def _run() -> None:
             connection.close()
         except Exception:
             logger.exception("the replica of users and rules cannot be updated")
+        _first_round.set()
         time.sleep(POLL_INTERVAL_S)
+
+
+def wait_for_start() -> None:
+    """Gives a new server a moment to tell the nodes the roles. Until then, they take every user for `postgres`."""
+    if not remote.is_silent and not _first_round.wait(remote.TIMEOUT_S):
+        _first_round.set()
 
 
 def is_filled() -> bool:
