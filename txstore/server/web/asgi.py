@@ -143,7 +143,7 @@ class AsgiApplication:
             connection.mark_disconnected(scope)
             return
         if is_stream and response.status == 200:
-            response = self._streams.rejection(scope, caller.user) or response
+            response = self._streams.rejection(scope, caller.user, response) or response
         metrics.count_response(response.status, time.monotonic() - start)
         connection.on_response(len(response.body), caller.name, caller.is_authenticated)
         if is_stream and response.status == 200:

@@ -29,6 +29,7 @@ from txstore.protocol.feed import Changes, page_to_json
 from txstore.protocol.requests import DEFAULT_DATABASE
 from txstore.server import store
 from txstore.server.config.environment import WebLimits
+from txstore.server.config.http import SHARED_FEED
 from txstore.server.web.connections import HttpConnection
 from txstore.server.web.responses import RawResponse, problem
 
@@ -62,8 +63,11 @@ _decode = msgspec.json.Decoder(_Page, strict=False).decode
 
 
 class FeedName(NamedTuple):
+    """A user who relies on a grant is the only `reader` of its tail, so that a REVOKE ends its streams at once."""
+
     database: str
     name: str
+    reader: int
 
 
 class FeedTail:
@@ -148,8 +152,13 @@ def _query(scope: Any) -> dict[str, str]:
     return dict(parse_qsl(scope["query_string"].decode("latin1"), keep_blank_values=True))
 
 
-def _feed_of(scope: Any) -> FeedName:
-    return FeedName(_query(scope).get("dbname", DEFAULT_DATABASE), scope["path"].removeprefix(PATH))
+def _database_of(scope: Any) -> str:
+    return _query(scope).get("dbname", DEFAULT_DATABASE)
+
+
+def _feed_of(scope: Any, user: int, first: RawResponse) -> FeedName:
+    is_shared = (SHARED_FEED.encode(), b"true") in first.headers
+    return FeedName(_database_of(scope), scope["path"].removeprefix(PATH), 0 if is_shared else user)
 
 
 def _with_query(scope: Any, query: dict[str, Any]) -> Any:
@@ -172,11 +181,11 @@ class EventStreams:
         self._tails: dict[FeedName, FeedTail] = {}
         self._users: dict[int, _UserStreams] = {}
 
-    def rejection(self, scope: Any, user: int) -> RawResponse | None:
+    def rejection(self, scope: Any, user: int, first: RawResponse) -> RawResponse | None:
         """Says why the stream cannot begin. If it can, call `serve` at once."""
         if "until" in _query(scope):
             return problem(BadRequest('A stream has no end, so it does not take "until".').info)
-        table, tables = _feed_of(scope), self._users.get(user, _UserStreams()).tables
+        table, tables = _feed_of(scope, user, first), self._users.get(user, _UserStreams()).tables
         limit = self._limits.connections // 4
         if tables.total() >= limit or sum(each.tables.total() for each in self._users.values()) >= 2 * limit:
             return problem(TooManyRequests(f"A user may have {limit} streams, and all users {2 * limit}.").info, 1)
@@ -188,7 +197,7 @@ class EventStreams:
         self, scope: Any, user: int, first: RawResponse, handler: Handler, send: Callable[..., Any]
     ) -> None:
         """Sends the first page and all later ones, until the caller disconnects or an error ends the stream."""
-        table, usage = _feed_of(scope), self._users.setdefault(user, _UserStreams())
+        table, usage = _feed_of(scope, user, first), self._users.setdefault(user, _UserStreams())
         stream = _Stream(scope, self._limits, usage.requests, handler, send, ServerSentEvent.of(first.body))
         del first  # it may have megabytes
         usage.tables[table] += 1
@@ -277,7 +286,7 @@ class _Stream:
 
     async def _read_page(self, **query: int) -> None:
         async with self._requests:
-            dbname = _feed_of(self._scope).database
+            dbname = _database_of(self._scope)
             scope = _with_query(self._scope, {"dbname": dbname, "after": self._last.position, **query})
             response = None if self._connection.transport.is_closing() else await self._handler(scope)
         if response is None:

@@ -14,6 +14,8 @@ from txstore.server.api.endpoints.rows import TableName
 from txstore.server.api.endpoints.transactions import PAST
 from txstore.server.api.fields import Timestamp, doc, matching
 from txstore.server.api.permissions import TABLE_PERMISSIONS
+from txstore.server.config.http import SHARED_FEED
+from txstore.server.models import READ
 
 MAX_WAIT_MS = 20_000
 
@@ -51,4 +53,6 @@ class ChangesView(StoreView):
     def get(self, request: Request, name: TableName, query: ChangesQuery) -> Changes:
         cluster = store.on_behalf_of(request.user, query.dbname)
         page: Any = page_to_json(cluster.changes(name, query.after, query.until, query.limit, query.wait_ms / 1000))
+        if request.user.has_perm(READ):
+            self.headers[SHARED_FEED] = "true"
         return Changes(**page)
