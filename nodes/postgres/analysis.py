@@ -161,7 +161,7 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     """Planning could already call a function, so even the statement's own scans come from its runs. Any new entry may
     change what a body means."""
     if plan.kind == CALL and database.entry_of(query["utilityStmt"]["funcexpr"]["funcid"]) is None:
-        raise BadRequest("permission denied for a procedure of the system", sqlstate="42501")
+        raise NotSupported("CALL of one of the store's own procedures")
     if any(each.type == "REFCURSOR" for each in plan.columns):
         raise NotSupported("a function that returns a cursor: return SETOF its rows")
     sql, targets = adapted_block(sql) if plan.kind == BLOCK else sql, _targets(database, query)

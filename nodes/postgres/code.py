@@ -41,6 +41,7 @@ from txstore.protocol.limits import MAX_ROW_BYTES
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
+_SELECT = "2"  # PostgreSQL's AclMode
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')
 
 
@@ -282,6 +283,8 @@ class _Dependencies:
         planner.known, planner.peeks_all = set(discovery.known), discovery.peeks_all
         planner.versions = None if versions is None else {at: [e.row for e in each] for at, each in versions.items()}
         planner.add_writes([statement for statement, _ in statements])
+        if not self._database.is_admin:
+            self._refuse_caught_denials([statement for statement, _ in statements])
         for statement, is_exact in statements:
             planner.add_scans(statement, is_exact and not discovery.reads_whole_tables)
         planner.finish()
@@ -307,6 +310,26 @@ class _Dependencies:
             if error.message in [f"permission denied for {each.kind} {each.short_name}" for each in used]:
                 plans.pop()
         return [(tree.parse(printed, is_wrapped=False), is_exact) for printed, is_exact in plans]
+
+    def _refuse_caught_denials(self, statements: list[Node]) -> None:
+        """No report tells whether a handler has caught a denial. So one of the roles as which the code may have run
+        must have a privilege on each table. PostgreSQL carries out a foreign key as the owner of its table."""
+        database, plan = self._database, self._planner.plan
+        ids = {each.name: id for id, each in database.objects().items()}
+        functions = _ids([*self._recorder.functions, *[ids[each.name] for each in self._code]])
+        infos = [
+            each for statement in statements for each in statement["permInfos"] or () if each["checkAsUser"] == "0"
+        ]
+        wanted = {
+            (each["relid"], each["requiredPerms"] != _SELECT): None
+            for each in infos
+            if database.entry_of(each["relid"])
+        }
+        roles = ", ".join({quote_literal(each.role) for each in self._discovery.events})
+        arguments = [_ids([id for id, _ in wanted]), _ids([str(writes) for _, writes in wanted]), functions]
+        query = f"SELECT txstore_denied({plan.context.role_id}, ARRAY[{roles}]::name[], {', '.join(arguments)})"
+        if wanted and (denied := database.connection.rows(query)[0][0]):
+            raise NotSupported(f"an exception handler for a missing privilege on {denied}: use has_table_privilege")
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
         """Returns None if they are unknown. A row may be unreadable, because it has not passed all checks yet."""

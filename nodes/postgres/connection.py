@@ -319,6 +319,8 @@ def _error_of(result: Result) -> StoreError:
         detail |= {name: truncate_message(field(code)) for name, code in _RAISED.items() if field(code)}
     if sqlstate == "57014" or (sqlstate[:1] == "5" and field(DiagnosticField.SOURCE_FUNCTION) == "exec_stmt_raise"):
         return BadRequest(message, sqlstate=sqlstate, detail=detail)  # the server itself is well
+    if message in ("permission denied for language c", "permission denied for language internal"):
+        return NotSupported("a function in another language than SQL or PL/pgSQL")
     if message == "invalid transaction termination":
         return NotSupported("COMMIT or ROLLBACK in a procedure or a DO block: end the transaction in the client")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):

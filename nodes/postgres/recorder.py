@@ -26,6 +26,7 @@ _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCA
 _FUNCTION = re.compile(r" :funcid (\d+) ")
 _NO_SCHEMA_CHANGE = re.compile(
     r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY"
+    "|.*ROLE"
 )
 NEXTVAL, SETVAL = {"1574"}, {"1576", "1765"}  # the ids of these functions
 

@@ -74,7 +74,7 @@ class Sandbox:
 
     def _on_utility(self, utility: str, stack: str) -> str:
         statement = stack.partition("\nPL/pgSQL function ")[0]
-        return _NAMES.get(utility) or f"this command within a function ({statement:.200}): send it by itself"
+        return _NAMES.get(utility) or f"this command in a function or a DO block ({statement:.200}): send it by itself"
 
     def _on_query(self, tree: str, stack: str) -> str:
         if not relations_in(tree) and not _WRITE.search(tree):

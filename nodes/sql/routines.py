@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from functools import lru_cache
 
 from nodes.sql.catalog import Catalog, closure
-from nodes.sql.schema import ROUTINES, TABLE, TRIGGER, VIEW, TableDef
+from nodes.sql.schema import INDEX, ROUTINES, TABLE, TRIGGER, VIEW, TableDef
 from nodes.sql.text import identifiers_in
 from txstore.protocol.lexer import tokenize
 
@@ -42,6 +42,19 @@ def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
         return False
     has_check = any(not each.expression for each in entries.by_name[table.name].checks)
     return needs_routine(entries, [e for e in entries.dependencies(table) if has_check or e.kind not in ROUTINES])
+
+
+def with_stored_results(entries: Catalog) -> list[TableDef]:
+    """Returns the routines that an index or a generated column may call."""
+
+    def called_by(entry: TableDef) -> list[TableDef]:
+        return [each for each in (*entries.dependencies(entry), *named_by(entries, entry)) if each.kind in ROUTINES]
+
+    found = []
+    for entry in [each for each in entries.by_name.values() if each.kind in (INDEX, TABLE)]:
+        generated = names_in(" ".join([each.default_sql for each in entry.columns if each.is_generated]))
+        found += [each for each in called_by(entry) if entry.kind == INDEX or each.short_name in generated]
+    return closure(found, called_by)
 
 
 def needs_no_table(entries: Catalog, entry: TableDef) -> bool:

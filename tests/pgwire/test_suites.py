@@ -16,7 +16,7 @@ COPY t FROM stdin;
 it's; data
 \\.
 \\d t
-CREATE FUNCTION one() RETURNS INT AS $$ SELECT 1; $$ LANGUAGE sql;
+CREATE FUNCTION one() RETURNS INT AS $$ SELECT 1; $$ LANGUAGE sql SET debug_print_plan = off;
 SELECT one();
 EXPLAIN TABLE t;
 TABLE t;

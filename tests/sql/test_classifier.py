@@ -9,8 +9,8 @@ from txstore.errors import NotSupported
 from txstore.protocol.classifier import is_dml, is_transaction_boundary, is_truncate
 
 REFUSED = {
-    "CREATE OR REPLACE FUNCTION": "f() RETURNS int BEGIN ATOMIC SELECT 1; END",
-    "CREATE CONSTRAINT TRIGGER": "t",
+    "CREATE OR REPLACE RULE": "r AS ON DELETE TO t DO (SELECT 1; SELECT 2)",
+    "CREATE EVENT TRIGGER": "t",
     "CREATE OPERATOR": "+ (FUNCTION = f)",
     "DROP TEXT SEARCH DICTIONARY": "d",
     "ALTER TYPE … ADD ATTRIBUTE": "a int",

@@ -9,6 +9,7 @@ import pytest
 
 from tests.sql.differential import LARGE_PATHS, PATHS, database_pair
 from tests.sql.fuzz.all_types import SAMPLES, USER_TYPES
+from tests.sql.fuzz.code import CodeRound
 from tests.sql.fuzz.inline import InlineRound
 from tests.sql.fuzz.migrations import MigrationRound
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
@@ -67,7 +68,7 @@ def test_every_type_of_postgresql_has_samples(tiny):
 
 @pytest.mark.long
 @pytest.mark.fuzz
-@pytest.mark.parametrize("kind", [Round, StorageRound, MigrationRound])
+@pytest.mark.parametrize("kind", [Round, StorageRound, MigrationRound, CodeRound])
 def test_the_round_of_any_seed_agrees_with_postgresql(tiny, path, seed, kind):
     kind(tiny, seed + list(PATHS).index(path)).run()
 
@@ -79,6 +80,7 @@ def test_the_paths_of_large_statements_agree_with_postgresql(large_path, seed):
     with database_pair([*TINY_LIMITS, *LARGE_PATHS[large_path]], HISTORY_KEPT_MS) as databases:
         Round(databases, seed).run()
         StorageRound(databases, seed).run()
+        CodeRound(databases, seed).run()
 
 
 @pytest.mark.long

@@ -92,7 +92,7 @@ def test_the_store_has_a_few_errors_of_its_own(bank):
 
 
 def test_a_refusal_names_the_unsupported_feature(store):
-    assert "CREATE TRIGGER" in refusal(store, "CREATE TRIGGER t AFTER INSERT ON t EXECUTE FUNCTION f()")[1]
+    assert "CREATE RULE" in refusal(store, "CREATE RULE r AS ON DELETE TO t DO NOTHING")[1]
     assert "CYCLE" in refusal(store, "CREATE SEQUENCE wheel CYCLE")[1]
 
 

@@ -194,7 +194,7 @@ def _is_read_only(request: Request) -> bool | None:
     if (
         request.read_only is None
         and not request.conditions
-        and all(is_plain_select(each.sql) for each in request.statements)
+        and all(is_plain_select(each.sql) and not each.writes for each in request.statements)
     ):
         return True
     return request.read_only

@@ -28,6 +28,7 @@ from nodes.sql.schema import SKIP_LOCKED
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol.effects import NEXTVAL, NOTIFY, SETVAL
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, WRITES, Result
+from txstore.protocol.roles import ADMIN
 
 FIRST_TIMEOUT_MS = 1_000
 MAX_NARROW_RUNS = 16  # that find new rows; later ones read whole tables
@@ -48,6 +49,8 @@ class CodeExecutor(SpillingExecutor):
         self._rows: list[dict[bytes, None]] = [{} for _ in self._plan.tables]
         self._is_spilled = self._has_new_rows = False
         self._narrow_runs = 0
+        if self._plan.context.role_id != ADMIN:  # EXPLAIN must not count the rows that only a function's owner may read
+            self._reads.log = None
         self.replay: list[str] = []  # see blocks.py
         self._known: set[bytes] = set()  # `Discovery.known` before the last run
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all

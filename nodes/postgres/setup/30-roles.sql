@@ -139,7 +139,7 @@ DECLARE place record := txstore_class(kind); owner oid := wanted ->> 0; object r
         CALL txstore_depend(here, place.class, id, 0, owner, wanted -> 1);
     ELSE
         object := pg_identify_object(place.class, id, 0);
-        EXECUTE format('ALTER %s %s OWNER TO %s', object.type, object.identity, owner::regrole);
+        EXECUTE format('ALTER %s %s OWNER TO %s', replace(object.type, 'aggregate', 'routine'), object.identity, owner::regrole);
     END IF;
     IF txstore_privileges(id, kind) = wanted THEN RETURN; END IF;
     EXECUTE format('UPDATE %s SET %sacl = $1 WHERE oid = $2', place.class, place.prefix)

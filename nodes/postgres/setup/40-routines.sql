@@ -26,7 +26,7 @@ DECLARE modifies jsonb := '{"r": "READ_ONLY", "s": "SHAREABLE", "w": "READ_WRITE
         'PARALLEL = ' || CASE p.proparallel WHEN 's' THEN 'SAFE' WHEN 'r' THEN 'RESTRICTED' END))
     FROM pg_aggregate WHERE aggfnoid = p.oid); END $$;
 
--- `frozen` has what must stay as it is while an index or a generated column holds results of the function.
+-- `body` has what must stay as it is while an index or a generated column holds results of the function.
 CREATE FUNCTION pg_catalog.txstore_describe_routine(id oid, kind text) RETURNS json STABLE LANGUAGE plpgsql AS $$
 DECLARE name text := txstore_routine_name(id) || txstore_arguments(id); BEGIN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
@@ -35,10 +35,7 @@ DECLARE name text := txstore_routine_name(id) || txstore_arguments(id); BEGIN RE
             || txstore_comment('ROUTINE ' || name, obj_description(id, 'pg_proc')),
         'overloads', EXISTS (SELECT FROM pg_proc AS o WHERE proname = p.proname
             AND (oid < 16384 OR oid IN (SELECT m.id FROM txstore_members AS m))),
-        'frozen', CASE WHEN EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_proc'::regclass AND refobjid = id
-            AND (classid = 'pg_class'::regclass OR EXISTS (SELECT FROM pg_attrdef AS d JOIN pg_attribute
-                ON (attrelid, attnum) = (adrelid, adnum) WHERE d.oid = objid AND attgenerated <> '')))
-            THEN concat(provolatile, proisstrict, prosrc, pg_get_function_sqlbody(id)) ELSE '' END)
+        'body', concat(provolatile, proisstrict, proconfig, prosrc, pg_get_function_sqlbody(id)))
     FROM pg_proc AS p WHERE oid = id); END $$;
 
 CREATE FUNCTION pg_catalog.txstore_describe_trigger(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
@@ -101,6 +98,23 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX004' USING MESSAGE = to_json(ARRAY[
         (SELECT oid::text FROM pg_trigger WHERE tgrelid = TG_RELID AND tgname = TG_NAME), current_user::text, OLD::text, NEW::text]);
+    RETURN NULL;
+END $$;
+
+-- Returns the first of these tables that no role may read or write as which a statement with these functions can run.
+CREATE FUNCTION pg_catalog.txstore_denied(caller oid, others name[], tables oid[], writes bool[], functions oid[]) RETURNS regclass
+    STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE id oid; is_written bool; roles oid[] := caller || ARRAY(SELECT oid FROM pg_roles WHERE rolname = ANY(others)
+    UNION SELECT proowner FROM pg_proc WHERE oid = ANY(functions) AND oid >= 16384 AND prosecdef); BEGIN
+    FOR id, is_written IN SELECT * FROM unnest(tables, writes) LOOP
+        IF NOT EXISTS (SELECT FROM unnest(roles) AS r WHERE has_table_privilege(r, id, 'DELETE')
+            OR has_any_column_privilege(r, id, CASE WHEN is_written THEN 'INSERT, UPDATE' ELSE 'SELECT' END))
+        THEN RETURN id; END IF;
+        roles := roles || ARRAY(SELECT relowner FROM pg_constraint JOIN pg_class AS c ON c.oid IN (conrelid, confrelid)
+                WHERE is_written AND contype = 'f' AND id IN (conrelid, confrelid)
+            UNION SELECT proowner FROM pg_trigger JOIN pg_proc AS p ON p.oid = tgfoid WHERE is_written AND tgrelid = id AND prosecdef
+            UNION SELECT relowner FROM pg_class WHERE is_written AND oid = id AND relkind = 'v');
+    END LOOP;
     RETURN NULL;
 END $$;
 

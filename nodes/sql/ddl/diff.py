@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from nodes.sql import schema, sequences
+from nodes.sql import routines, schema, sequences
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.ddl import introspection
 from nodes.sql.ddl.introspection import MappedTable, PgColumn, PgObject, TypeNames
@@ -77,6 +77,26 @@ class SchemaDiff:
         self.new = {id: self._entry(id, each) for id, each in self.after.items()}
         for id in [id for id, each in self.old.items() if each.kind == schema.TABLE]:
             self._require_foreign_keys(id)
+        self._refuse_changed_results(entries)
+
+    def _refuse_changed_results(self, entries: Catalog) -> None:
+        """Loading a row computes its generated columns and index keys again, and must get the stored values."""
+        changed = {id: old for id, old in self.before.items() if old.body and self.after.get(id) != old}
+        if not changed:
+            return
+        replaced = {each.name for each in self.old.values()}
+        remaining = Catalog(0, [*[e for e in entries.by_name.values() if e.name not in replaced], *self.new.values()])
+        used = routines.with_stored_results(remaining)
+        for id, old in changed.items():
+            new = self.after.get(id)
+            is_named = any(
+                old.short_name in routines.names_in(each.script) for each in used if each.short_name != old.short_name
+            )
+            is_lost = is_named and (new is None or new.name != old.name)
+            if is_lost or (new is not None and new.body != old.body and self.new[id] in used):
+                raise NotSupported(
+                    f"changing {old.sql_name} while an index or a generated column uses it: drop that first"
+                )
 
     def of_kind(self, kind: str, table: str = "") -> list[str]:
         return [id for id in (self._parts.get(table, []) if table else self.after) if self.after[id].kind == kind]
@@ -341,10 +361,6 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
     """An object may keep the features with which it was `accepted` before."""
     relations = {each.name for each in objects.values() if each.kind in (schema.TABLE, schema.VIEW)}
     for id, each in objects.items():
-        if each.frozen and id in accepted and accepted[id].frozen not in ("", each.frozen):
-            raise NotSupported(
-                f"changing {each.sql_name} while an index or a generated column uses it: drop that first"
-            )
         for feature in _unsupported(each):
             if feature not in _unsupported(accepted.get(id)):
                 raise NotSupported(feature)

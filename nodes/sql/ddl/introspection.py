@@ -131,7 +131,7 @@ class PgObject(msgspec.Struct):
     is_validated: bool = True
     has_action: bool = msgspec.field(default=False, name="acts")
     # functions; see `txstore_describe_routine`
-    frozen: str = ""
+    body: str = ""
     overloads: bool = False  # a built-in function or one of an extension has its name
     # sequences
     seq_options: list[int] = msgspec.field(default_factory=list, name="counter")

@@ -91,7 +91,7 @@ def test_a_wrong_body_is_refused(api: ApiClient, body: bytes, status: int, code:
 
 
 UNSUPPORTED = [
-    "CREATE FUNCTION f() RETURNS INT AS 'SELECT 1' LANGUAGE SQL",
+    "CREATE FUNCTION f() RETURNS INT AS 'system' LANGUAGE C",
     "CREATE TRIGGER t BEFORE INSERT ON kept EXECUTE FUNCTION f()",
     "CREATE TABLE late AS EXECUTE kept",
     "CREATE TEMPORARY TABLE late (id BIGINT PRIMARY KEY)",
@@ -112,7 +112,7 @@ UNSUPPORTED = [
     "SELECT pg_read_file('/etc/passwd')",
     "COPY kept FROM PROGRAM 'id'",
     "CREATE EXTENSION dblink",
-    "DO $$ BEGIN DELETE FROM kept; END $$",
+    "DO $$ BEGIN DELETE FROM kept; COMMIT; END $$",
     "SELECT 1; DELETE FROM kept",
 ]
 

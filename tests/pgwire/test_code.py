@@ -1,0 +1,80 @@
+"""Tests functions and triggers in SQL sessions."""
+
+from __future__ import annotations
+
+import psycopg
+import pytest
+
+from tests.pgwire.sessions import differences
+from tests.support.reference import reference
+
+SCRIPT = """
+DO $$ BEGIN CREATE TABLE seen (id SERIAL PRIMARY KEY, who TEXT); END $$; INSERT INTO seen (who) VALUES ('first')
+CREATE FUNCTION see() RETURNS INT BEGIN ATOMIC INSERT INTO seen (who) VALUES ('atomic') RETURNING id; END; SELECT see()
+SELECT see()
+SELECT currval('seen_id_seq')
+CREATE FUNCTION total() RETURNS BIGINT LANGUAGE sql AS 'SELECT count(*) FROM seen'
+BEGIN READ ONLY; SELECT total()
+SELECT see() -- fails
+ROLLBACK
+BEGIN ISOLATION LEVEL READ COMMITTED; SELECT see(); SELECT total()
+B SELECT total()
+COMMIT
+CREATE PROCEDURE twice(INOUT n INT) LANGUAGE sql AS 'SELECT 2 * n'; CALL twice(4)
+SET check_function_bodies = false; CREATE FUNCTION early() RETURNS INT LANGUAGE sql AS 'SELECT n FROM notes'
+CREATE TABLE notes (n INT); INSERT INTO notes VALUES (7); SELECT early()
+CREATE ROLE visitor
+DO $$ BEGIN CREATE ROLE hidden; END $$ -- refused
+DO $$ BEGIN GRANT INSERT ON notes TO visitor; END $$
+CREATE FUNCTION sign(name) RETURNS void SECURITY DEFINER LANGUAGE sql AS 'INSERT INTO seen (who) VALUES ($1)'
+CREATE FUNCTION late() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM sign(current_user); RETURN NULL; END $$
+CREATE CONSTRAINT TRIGGER late AFTER INSERT ON notes INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION late()
+BEGIN; SET LOCAL ROLE visitor; INSERT INTO notes VALUES (1); RESET ROLE
+ALTER TABLE notes ADD m INT -- fails
+ROLLBACK
+BEGIN; SET LOCAL ROLE visitor; INSERT INTO notes VALUES (1); RESET ROLE; COMMIT
+SET ROLE visitor
+INSERT INTO notes VALUES (2)
+SELECT total() -- fails
+DO $$ BEGIN DROP TABLE seen; END $$ -- fails
+DO $$ BEGIN DELETE FROM seen; EXCEPTION WHEN OTHERS THEN END $$ -- refused
+RESET ROLE
+SELECT * FROM seen ORDER BY id
+DROP TABLE notes
+DROP ROLE visitor
+"""
+LOUD = """CREATE TABLE loud (n INT);
+CREATE FUNCTION shout() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    NOTIFY loud, 'heard';
+    RAISE NOTICE '% of %', NEW.n, (SELECT count(*) FROM loud) USING HINT = TG_NAME;
+    IF NEW.n < 0 THEN RAISE 'negative' USING ERRCODE = '23514', DETAIL = 'd', SCHEMA = 's', CONSTRAINT = 'c'; END IF;
+    RETURN NEW;
+END $$;
+CREATE TRIGGER early BEFORE INSERT ON loud FOR EACH ROW EXECUTE FUNCTION shout();
+CREATE CONSTRAINT TRIGGER late AFTER INSERT ON loud INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION shout()"""
+FIELDS = ("severity", "sqlstate", "message_primary", "message_detail", "message_hint", "schema_name", "context")
+
+
+@pytest.mark.long
+def test_sessions_get_the_answers_of_postgresql(server):
+    with reference() as database:  # only version 18 fires a deferred trigger as the role that has caused it
+        assert not (found := differences(server, database, SCRIPT)), found
+
+
+def messages(connection):
+    found = []
+    connection.add_notice_handler(lambda notice: found.append([getattr(notice, name) for name in FIELDS]))
+    for sql in (LOUD, "LISTEN loud", "INSERT INTO loud VALUES (1)"):
+        connection.execute(sql)
+    with connection.transaction(), connection.cursor().copy("COPY loud FROM STDIN") as copy:
+        copy.write("2\n3\n")
+    with pytest.raises(psycopg.errors.CheckViolation) as error:
+        connection.execute("INSERT INTO loud VALUES (%s)", [-1])
+    heard = next(connection.notifies(timeout=60)).payload
+    return [each[:-1] for each in found], [getattr(error.value.diag, name) for name in FIELDS], heard
+
+
+@pytest.mark.long
+def test_only_the_last_run_sends_notices_and_errors(connection, database):
+    with psycopg.connect(database, autocommit=True) as theirs:
+        assert messages(connection) == messages(theirs)

@@ -1,0 +1,64 @@
+"""Tests what the scripts cannot compare with PostgreSQL: the reads and locks of functions, and the client's part."""
+
+from __future__ import annotations
+
+import io
+import re
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+
+from txstore.errors import BadRequest, StoreError
+
+
+def create_trigger(store, event, body):
+    store.execute(f"CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {body}; RETURN NEW; END $$")
+    store.execute(f"CREATE {event} FOR EACH ROW EXECUTE FUNCTION f()")
+
+
+def test_a_trigger_reads_only_the_rows_that_it_looks_for(store):
+    store.execute("CREATE TABLE t (id INT PRIMARY KEY, next INT)")
+    store.execute("INSERT INTO t SELECT n, n + 1 FROM generate_series(1, 300) AS n")
+    body = "SELECT b.next INTO STRICT NEW.next FROM t AS a JOIN t AS b ON b.id = a.next WHERE a.id = NEW.next"
+    create_trigger(store, "TRIGGER f BEFORE INSERT ON t", f"{body}; PERFORM FROM t ORDER BY id DESC LIMIT 1")
+    plan = store.explain("INSERT INTO t VALUES (0, 7)")
+    assert 2 < sum(map(int, re.findall(r"^Read t.*rows=(\d+)", plan, re.M))) < 20, plan
+    store.client.load("t", io.BytesIO(b'{"id": 0, "next": 7}\n'), "jsonl")
+    assert store.execute("SELECT next FROM t WHERE id = 0").rows == [[9]]
+
+
+def test_a_trigger_prevents_write_skew(bank):
+    """The first transaction has locked the account that its trigger has read, and no other."""
+    check = "ASSERT NEW.balance + (SELECT balance FROM accounts WHERE id = 3 - NEW.id) > 0"
+    create_trigger(bank, "TRIGGER f AFTER UPDATE ON accounts", check)
+
+    def withdraw(txn, id):
+        with suppress(StoreError):
+            txn.execute("UPDATE accounts SET balance = 0 WHERE id = $1", [id])
+            txn.commit()
+        with suppress(StoreError):
+            txn.rollback()
+
+    first, second = bank.client.transaction(), bank.client.transaction()
+    first.begin()
+    second.begin()
+    first.execute("UPDATE accounts SET balance = 0 WHERE id = 1")
+    assert bank.query("SELECT FROM accounts WHERE id = 2 FOR UPDATE NOWAIT").error == "55P03"
+    assert not bank.query("SELECT FROM accounts WHERE id = 3 FOR UPDATE NOWAIT").error
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(withdraw, [second, first], [2, 1]))
+    assert bank.execute("SELECT sum(balance)::int FROM accounts WHERE id < 3").rows == [[100]]
+
+
+def test_a_function_skips_locked_rows_and_needs_a_write_for_that(bank):
+    bank.execute("""CREATE FUNCTION claim(OUT n INT) LANGUAGE plpgsql AS $$ BEGIN
+        SELECT id INTO n FROM accounts WHERE balance > 0 ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED;
+        UPDATE accounts SET balance = 0 WHERE id = n;
+        RAISE NOTICE 'took %', n; END $$""")
+    with pytest.raises(BadRequest, match="read-only"):
+        bank.client.query("SELECT claim()")
+    with bank.client.transaction() as txn:
+        assert txn.execute("SELECT claim()").rows == [[1]]
+        result = bank.execute("SELECT claim()")
+    assert (result.rows, [each["message"] for each in result.notices]) == ([[2]], ["took 2"])
