@@ -44,6 +44,7 @@ from nodes.gateway.dispatch.reads import LATEST
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.blocks import run_block
 from nodes.gateway.execution.code import with_notices
+from nodes.gateway.execution.effects import with_effects
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
 from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
@@ -73,6 +74,7 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.classifier import DDL
+from txstore.protocol.effects import DRAWN, NEEDS_LOCK
 from txstore.protocol.requests import (
     ABORTED,
     ASK_FOR_PAGES,
@@ -353,9 +355,11 @@ class OneShotRequest:
                 results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
             else:
                 results = await run_block(ddl, self.request.statements[0], now_us, self._deadline, on_planned)
-            await execution.check(self.request.conditions, now_us)
+            await self._check_last(execution, now_us)
             if ddl is not None:
                 await ddl.before_commit(self._deadline)
+            if access.fired_effects:
+                results[-1] = with_effects(results[-1], access.fired_effects)
             if access.notices:
                 results[-1] = with_notices(results[-1], access.notices)
             self._results = results
@@ -364,6 +368,15 @@ class OneShotRequest:
         if isinstance(outcome, Committed) and self.locking is not None and self.locking.catalog is not None:
             await wait_for_catalog(self._gateway, self._deadline)
         return outcome
+
+    async def _check_last(self, execution: Executor, now_us: int) -> None:
+        """If a deferred trigger needs an advisory lock, the whole request comes again. Its key may be a new id."""
+        try:
+            await execution.check(self.request.conditions, now_us)
+        except NotSupported as error:
+            if NEEDS_LOCK in error.info.detail:
+                error.info.statement, error.info.detail[DRAWN] = 0, self.bounds[0].drawn
+            raise
 
     async def _try_single_round(self) -> AttemptOutcome | None:
         """Returns None if nothing has happened, and the request needs steps. So does every retry, which is known by its

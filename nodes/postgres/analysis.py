@@ -14,7 +14,7 @@ from nodes.postgres import effects, permission_checks
 from nodes.postgres.bodies import adapted_block
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql
-from nodes.postgres.creation import read_creation, refuse_other_sessions, with_temp_schema
+from nodes.postgres.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
@@ -165,7 +165,8 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     if any(each.type == "REFCURSOR" for each in plan.columns):
         raise NotSupported("a function that returns a cursor: return SETOF its rows")
     sql, targets = adapted_block(sql) if plan.kind == BLOCK else sql, _targets(database, query)
-    gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context, runs_code=True)
+    context = context_of_block(database, sql) if plan.kind == BLOCK else database.context
+    gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
     GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
     used = [*filter(None, map(database.entry_of, sorted(ids))), *[each.table for each in gathered.tables]]

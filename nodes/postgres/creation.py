@@ -17,7 +17,7 @@ from nodes.postgres.database import EmbeddedDatabase
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.planner import Fill
 from nodes.sql.schema import DELETE_ROWS, DROP, TableDef, quote
-from nodes.sql.text import StatementText
+from nodes.sql.text import StatementText, identifiers_in
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.classifier import WRITE, classify, into_at, outer_tokens
@@ -166,6 +166,18 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
     if creation.on_commit is not None and not is_temporary:
         raise BadRequest("ON COMMIT can only be used on temporary tables", sqlstate="42P16")
     return creation.stmt.edited(edits), is_temporary
+
+
+def context_of_block(database: EmbeddedDatabase, sql: str) -> StatementContext:
+    """Nothing places what a DO block creates in its trial run. So the temporary schema moves to the end of its path."""
+    context, entries = database.context, database.entries
+    schema = entries.schema(context.temp_schema)
+    if schema is None or context.search_path[:1] != (context.temp_schema,) or "create" not in identifiers_in(sql):
+        return context
+    for each in entries.mentioned({own.short_name for own in entries.dependents(schema)}):
+        if not temporary.schema_of(each.name):
+            raise NotSupported(f'CREATE in a DO block while a temporary object hides "{each.short_name}": drop that')
+    return replace(context, search_path=(*context.search_path[1:], context.temp_schema))
 
 
 def _is_view_of_temporary(database: EmbeddedDatabase, creation: Creation) -> bool:

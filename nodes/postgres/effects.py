@@ -124,5 +124,5 @@ def _is_valid(effect: Effect) -> bool:
 
 def _lock_needed(request: Effect) -> NotSupported:
     """A client sees this error only where its session cannot run the statement again."""
-    message = "an advisory lock at this place, such as in a deferred trigger: take it in an earlier statement"
+    message = "an advisory lock at this place: take it in an earlier statement"
     return NotSupported(message, detail={effects.NEEDS_LOCK: request})

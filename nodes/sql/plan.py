@@ -387,6 +387,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
     explain_format: str = "text"
+    drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see DRAWN in effects.py
 
     @property
     def is_direct(self) -> bool:

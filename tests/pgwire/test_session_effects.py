@@ -9,6 +9,7 @@ import pytest
 
 from tests.pgwire.sessions import differences
 from tests.support.sql_server import SqlServer
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.errors import ConstraintViolation
 
@@ -59,10 +60,34 @@ SCRIPTS = {
         SELECT 1, pg_advisory_unlock_all(), pg_advisory_unlock(4)
         B SELECT pg_try_advisory_xact_lock(4)
     """,
+    "code": """
+        CREATE TABLE fired (id serial PRIMARY KEY); CREATE TABLE trail (id serial, what text)
+        CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_lock(5, NEW.id); \
+            INSERT INTO trail (what) VALUES (concat(currval('fired_id_seq'), current_setting('a.b', true))); \
+            PERFORM set_config('a.last', NEW.id::text, false); RETURN NEW; END $$
+        CREATE CONSTRAINT TRIGGER note AFTER INSERT ON fired INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()
+        INSERT INTO fired DEFAULT VALUES
+        SHOW a.last; SELECT currval('trail_id_seq')
+        BEGIN; INSERT INTO fired DEFAULT VALUES; SET LOCAL a.b = 'late'; COMMIT; SHOW a.last
+        BEGIN; INSERT INTO fired DEFAULT VALUES; SET CONSTRAINTS ALL IMMEDIATE; INSERT INTO fired DEFAULT VALUES; END
+        SELECT * FROM trail ORDER BY id
+        B SELECT pg_try_advisory_xact_lock(5, n) FROM generate_series(1, 5) AS n
+        DO $$ BEGIN PERFORM set_config('a.b', 'kept', false); BEGIN PERFORM set_config('a.b', 'undone', false), \
+            pg_advisory_lock(51); RAISE 'no'; EXCEPTION WHEN OTHERS THEN END; END $$
+        SELECT current_setting('a.b'), pg_advisory_unlock(51), pg_advisory_unlock(51)
+        CREATE MATERIALIZED VIEW frozen AS TABLE fired; CREATE TEMP TABLE scratch AS TABLE frozen
+        CREATE FUNCTION both_counts() RETURNS int8 SET search_path = public LANGUAGE plpgsql AS \
+            'BEGIN RETURN (SELECT count(*) FROM frozen, scratch); END'
+        CREATE TABLE computed AS SELECT both_counts(); TABLE computed
+        DO 'BEGIN DELETE FROM frozen; END' -- fails
+        DO 'BEGIN CREATE TABLE fired (); EXCEPTION WHEN duplicate_table THEN END'
+        DO 'BEGIN DELETE FROM fired; REFRESH MATERIALIZED VIEW frozen; END'; TABLE frozen
+        DO 'BEGIN CREATE TEMP TABLE more (); END' -- refused
+    """,
 }
 
 
-@pytest.mark.parametrize("name", SCRIPTS)
+@pytest.mark.parametrize("name", ["sequences", "settings", "locks", long("code")])
 def test_sessions_get_the_answers_of_postgresql(server: SqlServer, database: str, name: str) -> None:
     assert not (found := differences(server, database, SCRIPTS[name])), found
 
@@ -99,3 +124,23 @@ def test_only_the_last_run_of_a_committed_statement_notifies_on_every_way_in(ser
         client.execute("SELECT pg_notify('told', 'end')")
         got = [(each.payload, each.pid) for each in listener.notifies(timeout=TIMEOUT_S, stop_after=4)]
     assert got == [("2", connection.info.backend_pid), ("3", 0), ("4", 0), ("end", 0)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("timing", ["IMMEDIATE", "DEFERRED"])
+def test_a_trigger_notifies_with_its_transaction(server: SqlServer, connection, timing: str) -> None:
+    connection.execute(f"""DROP TABLE IF EXISTS jobs; CREATE TABLE jobs (id serial PRIMARY KEY);
+        CREATE OR REPLACE FUNCTION tell() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            PERFORM pg_notify('jobs', NEW.id || '/' || count(*)) FROM jobs;
+            BEGIN NOTIFY jobs, 'undone'; RAISE 'no'; EXCEPTION WHEN OTHERS THEN RETURN NEW; END; END $$;
+        CREATE CONSTRAINT TRIGGER tell AFTER INSERT ON jobs INITIALLY {timing} FOR EACH ROW EXECUTE FUNCTION tell()""")
+    insert = "INSERT INTO jobs DEFAULT VALUES"
+    with server.connect() as listener, server.cluster.client() as client:
+        listener.execute("LISTEN jobs")
+        connection.execute(insert)
+        connection.execute(f"BEGIN; {insert}; ROLLBACK; BEGIN; {insert}; COMMIT")
+        client.execute(insert)
+        with client.transaction() as txn:
+            txn.execute(insert)
+        got = [each.payload for each in listener.notifies(timeout=TIMEOUT_S, stop_after=4)]
+    assert got == ["1/1", "3/2", "4/3", "5/4"]

@@ -150,6 +150,7 @@ class Statement(msgspec.Struct, array_like=True):
     lacks: tuple[str, ...] = ()  # a node sets this to the rights that the sender does not have
     drawn: dict[int, tuple[int, bool, int]] | None = None  # see DRAWN in effects.py
     writes: bool = False  # a SELECT with functions of users counts as a write
+    fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
 
 
 class Request(msgspec.Struct, array_like=True):

@@ -123,6 +123,7 @@ class LockingAccess:
         self.sequences: dict[int, dict[int, SequenceState]] = {}
         self.returns_effects = False  # an SQL session keeps them itself (effects.py)
         self.temp_context: StatementContext | None = None  # for ON COMMIT, if its session has a temporary schema
+        self.fired_effects: list[Effect] = []  # those that deferred triggers have left to the session at the commit
         self.sender = 0, ""  # the process id and the database of its notifications
         # The following are replaced, never modified, so that a savepoint can keep them.
         self.effects: list[Effect] = []

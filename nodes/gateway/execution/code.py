@@ -26,7 +26,7 @@ from nodes.sql.gather.steps import NewRows
 from nodes.sql.plan import BLOCK, TriggerEvent
 from nodes.sql.schema import SKIP_LOCKED
 from txstore.errors import BadRequest, TooLarge
-from txstore.protocol.effects import NEXTVAL, NOTIFY, SETVAL
+from txstore.protocol.effects import DEFERS, NEXTVAL, NOTIFY, SETVAL, Effect
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, WRITES, Result
 from txstore.protocol.roles import ADMIN
 
@@ -135,10 +135,13 @@ class CodeExecutor(SpillingExecutor):
         if found.error is not None and run.notices:
             found.error.detail[NOTICES] = run.notices
         with self._inherit_priority():
-            await self._conclude(found, await self._sequence_ranges())
+            ranges = await self._sequence_ranges()
+            await self._conclude(found, ranges)
+        self._bound.drawn = ranges.blocks()
         await self._write(found)
         if run.events and isinstance(access, LockingAccess):
             access.defer_events(run.events, self._gathered)
+            found.effects.append(Effect(DEFERS, "", None))
         self.replay = run.replay
         found.result = with_notices(found.result, run.notices) if run.notices else found.result
         return found

@@ -44,10 +44,13 @@ def record_effects(
         raise BadRequest("cannot execute pg_notify in a read-only transaction", sqlstate="25006")
     elif isinstance(access, SnapshotAccess):
         access.effects = compacted(access.effects + effects)
-    if not gathered.session:
-        return result
-    fields = _split(result)
-    fields[_POSITION] = msgspec.Raw(msgspec.msgpack.encode(effects))
+    return with_effects(result, effects) if gathered.session else result
+
+
+def with_effects(result: Result | msgspec.Raw, effects: list[Effect]) -> msgspec.Raw:
+    """Does not decode the rows of an encoded Result."""
+    fields = _split(msgspec.msgpack.encode(result))
+    fields[_POSITION] = msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.decode(fields[_POSITION]) + effects))
     return msgspec.Raw(msgspec.msgpack.encode(fields))
 
 

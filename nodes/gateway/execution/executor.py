@@ -55,6 +55,7 @@ class Executor:
             catalog_ts,
         )
         self._search = _LOCK_RANGES
+        self._session = ""  # that of the running statements, which deferred triggers see too
         self.may_replay = False
         self.replay: list[str] = []  # see blocks.py
 
@@ -140,7 +141,7 @@ class Executor:
                 last = due.statement
                 plan = GatherPlan("", [], times=last.plan.times, context=last.plan.context, runs_code=True)
                 gathered = GatherStatement(
-                    plan, last.values[-1:], [], session=last.session, statement_us=last.statement_us
+                    plan, last.values[-1:], [], session=self._session or last.session, statement_us=last.statement_us
                 )
                 reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
                 parent = GatherExecutor(
@@ -150,6 +151,15 @@ class Executor:
                 fired.notices = (fired.notices + result.notices)[:MAX_FIRED_NOTICES]
                 fired.effects += result.effects
         return fired
+
+    async def _fire_at_commit(self, access: LockingAccess) -> Result:
+        async def fire() -> Result:
+            return await access.with_verified_errors(self._fire_triggers(access, True), self._deadline)
+
+        try:
+            return await access.as_statement(fire, self._deadline)
+        except StalePlan:
+            raise table_changed() from None
 
     async def run_with_locks(
         self,
@@ -164,8 +174,11 @@ class Executor:
         assert isinstance(access, LockingAccess), "only steps can be undone"
         access.session.lock_timeout_ms = statements[0].lock_timeout_ms
         access.note_context(statements[0].context)
+        self._session = statements[0].session
         work = partial(self._plan_and_run, access, statements, now_us, on_planned, bounds)
         try:
+            if statements[0].fires_triggers:
+                return [await self._fire_at_commit(access)]
             return await access.as_statement(work, self._deadline)
         except NotSupported as error:
             failure = error
@@ -249,10 +262,10 @@ class Executor:
         access = self._access
         assert isinstance(access, LockingAccess), "only writes are checked"
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
+        if access.events:
+            fired = await self._fire_at_commit(access)
+            access.notices, access.fired_effects = fired.notices, fired.effects
         try:
-            if access.events:
-                firing = access.as_statement(partial(self._fire_triggers, access, True), self._deadline)
-                access.notices = (await access.with_verified_errors(firing, self._deadline)).notices
             checking = access.as_statement(partial(reads.check, access.deferred), self._deadline)
             await access.with_verified_errors(checking, self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing

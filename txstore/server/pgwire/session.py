@@ -211,6 +211,7 @@ class SqlSession:
         is_committed = False
         try:
             if commits:
+                await self.transactions.fire_triggers()
                 is_committed = await self.notifications.commit()
             else:
                 await self.transactions.roll_back()

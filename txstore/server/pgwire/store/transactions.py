@@ -106,6 +106,7 @@ class TransactionBlock:
     abort_reason: StoreError | None = None
     savepoints: list[Savepoint] = field(default_factory=list)
     notify_actions: list[NotifyAction] = field(default_factory=list)
+    has_deferred_triggers: bool = False
 
     def on_step_done(self, step: asyncio.Task[list[Result]]) -> None:
         self.step = None
@@ -266,6 +267,9 @@ class TransactionManager:
                 effects.record_sequence(self.sequences, each)
                 if len(self.sequences) > MAX_SEQUENCES:
                     del self.sequences[next(iter(self.sequences))]
+            elif each.kind == effects.DEFERS:
+                if self.block is not None and self.block.txn is not None:
+                    self.block.has_deferred_triggers = True
             elif each.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):
                 self.locks.count(each)
                 if command.kind != READ:
@@ -564,6 +568,18 @@ class TransactionManager:
         if self.block is not None:
             self.block.is_read_only = True
 
+    async def fire_triggers(self) -> None:
+        """Runs the deferred triggers before the commit, as a statement, so that they have the session. An error rolls
+        back."""
+        if (block := self.block) is not None and block.has_deferred_triggers and not block.is_failed:
+            statement = msgspec.structs.replace(self._statement(_COMMIT_COMMAND, ()), sql="SELECT", fires_triggers=True)
+            try:
+                run = partial(self._run_in_transaction, block, _COMMIT_COMMAND)
+                await self._with_effects(_COMMIT_COMMAND, run, statement)
+            except StoreError:
+                await self.roll_back()
+                raise
+
     async def commit(self, last: Sequence[Statement] = ()) -> bool:
         """Ends the block with the `last` writes. Returns False if it had failed, and was rolled back instead."""
         block = self.current_block()
@@ -595,11 +611,9 @@ class TransactionManager:
                 block.txn.fence = self.locks.fence
                 block.txn.commit_lock_timeout_ms = self._settings.timeouts_ms[guc.LOCK_TIMEOUT]
                 reply = await block.txn.commit()
-                self._send_notices([each for result in reply.results for each in result.notices])
             self._settings.server_values[guc.LAST_TRANSACTION], block.commit_ts = reply.id, reply.commit_ts
         except StoreError as error:
             self._priority = str(error.info.detail.get("age", ""))
-            self._send_notices(error.info.detail.get(NOTICES, []))
             await self._end(block)
             block.abort_reason = error
             raise
