@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from itertools import product
 
 from nodes.sql.databases import database_def, require_database
 from nodes.sql.schema import (
@@ -104,18 +105,13 @@ class Catalog:
         if self.database.short_name not in BUILT_IN:
             found.add(marker_name(detail.namespace, detail.renames))
         path = [each for each in self.search_path if each != "pg_catalog"]
-        for short_name in {each.short_name for each in self.mentioned(identifiers) if each.kind != SCHEMA}:
-            for schema in path[:-1]:
-                is_missing = schema != "public" and self.schema(schema) is None
-                name = (
-                    name_in_catalog(SCHEMA, schema, schema)
-                    if is_missing
-                    else name_in_catalog(TABLE, schema, short_name)
-                )
-                if detail.namespace + name in self.by_name:
-                    break
-                if not namespace_of(name):
-                    found.add(detail.namespace + name)
+        for entry, schema in product(self.mentioned(identifiers), path[:-1]):
+            if schema != "public" and self.schema(schema) is None:
+                name = name_in_catalog(SCHEMA, schema, schema)
+            else:
+                name = name_in_catalog(entry.kind, schema, entry.short_name)
+            if not namespace_of(name) and detail.namespace + name not in self.by_name:
+                found.add(detail.namespace + name)
         return tuple(sorted(found - self.dropped_names))
 
     def dependents(self, entry: TableDef) -> list[TableDef]:

@@ -58,7 +58,7 @@ def test_a_wrong_password_and_an_unknown_user_look_alike(server: SqlServer) -> N
 
 def test_a_user_needs_a_group_and_the_right_database(server: SqlServer) -> None:
     assert "may not read the store" in login_error(server, "nobody")
-    assert 'database "postgres" does not exist' in login_error(server, "reader", dbname="postgres")
+    assert 'database "missing" does not exist' in login_error(server, "reader", dbname="missing")
 
 
 def test_guessing_is_limited_and_others_still_get_in(server: SqlServer) -> None:

@@ -214,3 +214,15 @@ def test_the_reserved_login_needs_its_password_and_runs_no_sql(server: SqlServer
     connection = server.connect(admin_client.ADMIN_USER, password=admin_client.admin_password())
     with connection, pytest.raises(psycopg.Error, match="may only send"):
         connection.execute("SELECT * FROM owners")
+
+
+@pytest.mark.long
+def test_the_pages_show_the_database_that_is_chosen(cluster: Cluster) -> None:
+    cluster.execute("CREATE DATABASE other")
+    cluster.in_database("other").execute("CREATE TABLE owners (elsewhere INT UNIQUE)")
+    client, query = staff("read"), {"dbname": "other", "name": "owners"}
+    listed = text_of(client.get("/admin/tables/live/", query))
+    assert ("owners" in listed, "pets" in listed) == (True, False)
+    for page in ("live", "rows"):
+        assert "elsewhere" in text_of(client.get(f"/admin/tables/table/{page}/", query))
+    assert "elsewhere" in text_of(client.post("/admin/console/", {**query, "sql": "TABLE owners", "nonce": uuid4()}))

@@ -374,6 +374,17 @@ def test_a_table_is_cached_again_after_a_schema_change_and_after_a_crash(server,
     assert_cache_is_right(client)
 
 
+@pytest.mark.long
+def test_each_database_has_its_own_cached_tables(client):
+    client.execute("CREATE DATABASE copied TEMPLATE txstore")
+    copied = client.in_database("copied")
+    wait_for_cache(copied)
+    copied.execute("DELETE FROM account WHERE id < 9")
+    for each in (client, copied):
+        assert_cache_is_right(each)
+    client.execute("DROP DATABASE copied")
+
+
 def test_a_scan_that_the_shards_could_run_uses_the_cache_when_it_is_repeated(client):
     sql = "SELECT sum(n + id * 2), count(*) FROM account WHERE id % 2 = 0"
     assert "The shards run" in explain(client, sql)

@@ -66,7 +66,7 @@ def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection
         "current_setting('transaction_isolation') || current_setting('transaction_read_only')": "serializableon",
         "setting FROM pg_settings WHERE name = 'statement_timeout'": "120000",
         "count(*) FROM pg_settings WHERE name = 'fsync'": 0,
-        "datname FROM pg_database WHERE has_database_privilege(datname, 'connect')": "txstore",
+        "max(datname) FROM pg_database WHERE has_database_privilege(datname, 'connect')": "txstore",
         "DISTINCT catalog_name::text FROM information_schema.schemata": "txstore",
         "usename FROM pg_user WHERE usename = current_user": "reader",
         "has_table_privilege(user, 'seen', 'select') AND NOT has_table_privilege('seen', 'insert')": True,

@@ -198,7 +198,7 @@ def test_what_would_have_no_effect_is_refused(connection: Connection, tables: No
         "SET TRANSACTION SNAPSHOT '1'", "LOCK t IN ACCESS SHARE MODE", "COPY t TO STDOUT (QUOTE '|')",
         "EXPLAIN ANALYZE DELETE FROM t", "EXPLAIN (ANALYZE) WITH d AS (DELETE FROM t) SELECT 1",
         "ALTER TABLE t FORCE ROW LEVEL SECURITY",
-        "COMMENT ON DATABASE txstore IS 'lost'",
+        "ALTER DATABASE txstore CONNECTION LIMIT 1",
     ]  # fmt: skip
     assert {sql: sqlstate(connection, sql) for sql in refused} == dict.fromkeys(refused, "0A000")
     connection.execute("EXPLAIN (ANALYZE false) DELETE FROM t; EXPLAIN ANALYZE TABLE t")

@@ -79,6 +79,21 @@ def test_the_sql_of_the_guide_runs(server: SqlServer) -> None:
     assert {"committed", "1|89", "2|111"} <= set(output.splitlines())
 
 
+@pytest.mark.long
+def test_a_database_is_created_listed_dumped_and_dropped(server: SqlServer) -> None:
+    env = server.environment()
+    (guide,) = re.findall(r"```sql\n(.*?)```", (ROOT / "docs/how-to/databases.md").read_text(), re.S)
+    run("psql", "-v", "ON_ERROR_STOP=1", env=env, stdin=guide)
+    run("createdb", "moved", "its comment", env=env)
+    script = "CREATE SCHEMA s; SET search_path = s; CREATE TABLE t (id serial); COPY t FROM STDIN;\n7\n\\.\n"
+    run("psql", "moved", "-v", "ON_ERROR_STOP=1", env=env, stdin=f"{script}ALTER DATABASE moved SET search_path = s")
+    dump = run("pg_dump", "--create", "moved", env=env)
+    run("dropdb", "moved", env=env)
+    run("psql", "-v", "ON_ERROR_STOP=1", env=env, stdin=dump)
+    assert run("psql", "moved", "-Atc", "TABLE t", env=env).strip() == "7"
+    assert "its comment" in run("psql", "-c", "\\l+", env=env)
+
+
 def test_what_is_listed_as_unsupported_is_refused(connection: psycopg.Connection) -> None:
     def sqlstate(sql: str) -> str | None:
         try:

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.txn.messages import PREPARE, Outcome
+from nodes.postgres import connection, worker
 from nodes.sql import keys
 from nodes.sql.ddl import databases, planner
 from nodes.sql.schema import CATALOG_TABLE, TEXT, Change, Fragment, Lock
@@ -126,3 +127,24 @@ def test_a_copy_whose_node_dies_leaves_nothing(simulation: Simulation, monkeypat
     simulation.cluster.crash(1)
     simulation.cluster.run(20 * SECOND)
     until(simulation, lambda: not leftovers(simulation))
+
+
+def test_a_tenant_loads_no_tables_of_other_tenants(simulation: Simulation) -> None:
+    for name in ("other", "tenant"):
+        run(simulation, f"CREATE SCHEMA {name}")
+        run(simulation, TABLE, StatementContext(search_path=(name,)))
+    assert [run(simulation, sql, TENANT) for sql in ("ALTER TABLE t ADD w int", "SELECT md5(v) FROM t")] == [[], []]
+    assert worker.process.database is not None
+    assert [each.name for each in worker.process.database.objects().values() if each.short_name == "t"] == ["tenant.t"]
+
+
+@pytest.mark.long
+def test_embedded_databases_are_dropped_and_made_again(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(worker, "MAX_CONNECTIONS", 2)
+    monkeypatch.setattr(connection, "MAX_DATABASES", 1)
+    for name in "abcd":
+        run(simulation, f"CREATE DATABASE {name}")
+    for name in "abcda":
+        assert run(simulation, "SELECT current_database()", StatementContext(database=name)) == [[name]]
+    kept = run(simulation, "SELECT datname FROM txstore_real_pg_database WHERE datname ~ '^worker.+_'")
+    assert len(kept) <= 3  # two are in use, and the supervisor may have been shrinking another one

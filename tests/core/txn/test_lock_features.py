@@ -159,15 +159,15 @@ CASES = {
     "add column": LockCase("ALTER TABLE lines ADD COLUMN e INT", "X", (READ + "a = 1", PUT_3_1_Z), ()),
     "drop column": LockCase("ALTER TABLE lines DROP COLUMN d", "X", (READ + "a = 1", PUT_3_1_Z), ()),
     "add check": LockCase("ALTER TABLE lines ADD CHECK (d >= 0)", "X", (READ + "a = 1", PUT_3_1_Z), ()),
-    "rename": LockCase("ALTER TABLE lines RENAME TO other", "IX, X other, X, X", (READ + "a = 1", PUT_3_1_Z), ()),
+    "rename": LockCase("ALTER TABLE lines RENAME TO other", "IX, S , X other, X, X", (READ + "a = 1", PUT_3_1_Z), ()),
     "create index": LockCase("CREATE INDEX ON lines (d)", "X, X", (READ + "a = 1", PUT_3_1_Z), ()),
     "truncate": LockCase("TRUNCATE lines", "X, X, X, X", (READ + IN_1_1_X, PUT_3_1_Z), ()),
     "drop table": LockCase("DROP TABLE lines", "X, X", (READ + IN_1_1_X, SET + "a = 1"), ()),
     "create table": LockCase(
-        "CREATE TABLE other (a INT PRIMARY KEY)", "IX, X other, X other_pkey, X, X", (), (PUT_3_1_Z, FULL_SCANS[0])
+        "CREATE TABLE other (a INT PRIMARY KEY)", "IX, S , X other, X other_pkey, X, X", (), (PUT_3_1_Z, FULL_SCANS[0])
     ),
     "create view": LockCase(
-        "CREATE VIEW other AS SELECT * FROM lines", "IX, X other, IS, X", (), (PUT_3_1_Z, FULL_SCANS[0])
+        "CREATE VIEW other AS SELECT * FROM lines", "IX, S , X other, IS, X", (), (PUT_3_1_Z, FULL_SCANS[0])
     ),
     "select no table": LockCase("SELECT 1", "", (), FULL_SCANS),
     # FOR UPDATE locks like an UPDATE, and FOR SHARE like a read.

@@ -45,6 +45,22 @@ def balances(api: ApiClient) -> dict[int, int]:
 # -- what the README shows
 
 
+@pytest.mark.long
+def test_dbname_chooses_the_database(bank: ApiClient) -> None:
+    def post(sql: str) -> Any:
+        return bank.request("POST", f"{PATH}?dbname=other", json.dumps({"statements": [{"sql": sql}]}).encode()).body
+
+    assert post("SELECT 1")["sqlstate"] == "3D000"
+    bank.transact(("CREATE DATABASE other", []))
+    created = post("CREATE TABLE accounts (name text)")
+    bank.request("POST", "/api/v1/rows/accounts?dbname=other", b"name\nAnn\n", Content_Type="text/csv")
+    assert post("TABLE accounts")["results"][0]["rows"] == [["Ann"]]
+    (table,) = bank.request("GET", "/api/v1/tables?dbname=other").body["results"]
+    assert (table["name"], len(table["columns"])) == ("accounts", 1)
+    feed = bank.request("GET", f"/api/v1/changes/accounts?dbname=other&after={created['commit_ts']}")
+    assert [each["after"] for each in feed.body["changes"]] == [{"name": "Ann"}]
+
+
 def test_a_transfer_is_one_request(bank: ApiClient) -> None:
     before = balances(bank)
     response = bank.transact(*transfer(1, 2), timeout_ms=30_000)

@@ -79,18 +79,19 @@ def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_u
 
 
 def _renamed_table(saved: Database, present: dict[str, Database], table: str, new_name: str) -> Database:
-    """Returns the objects that the cluster lacks."""
-    if saved.name not in present:
-        raise BackupError(f"the cluster has no database {saved.name}: create it, or restore all of it")
+    """Returns the objects that the cluster lacks, and the entry if it lacks the database too."""
     own, shared = renaming.rename(saved.objects, table, new_name)
+    if saved.name not in present:
+        return saved._replace(objects=own + shared)
     existing = {each.name: each for each in present[saved.name].objects}
     for each in [existing[each.name] for each in own if each.name in existing]:
         raise BackupError(f"the cluster already has the {each.kind} {each.name}: choose another name")
-    return saved._replace(objects=own + [each for each in shared if each.name not in existing])
+    return saved._replace(entry=None, objects=own + [each for each in shared if each.name not in existing])
 
 
 def _restore_table(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, name: str) -> Restored:
     with _incomplete(f"drop the table {name}, and begin again"):
+        _change_schema(cluster, saved.requests[:1])
         return _fill(cluster.in_database(saved.name), snapshot, saved.objects, jobs)
 
 
