@@ -115,6 +115,14 @@ def test_a_dump_leaves_the_privileges_of_built_in_objects_alone(server: SqlServe
     assert [line for line in dump.splitlines() if "Schema: pg_catalog" in line] == []
 
 
+@pytest.mark.long
+def test_tools_show_temporary_objects_only_to_their_session(server: SqlServer, connection) -> None:
+    connection.execute("CREATE TEMP TABLE fleeting (id serial PRIMARY KEY); CREATE TEMP VIEW fleeting2 AS SELECT 1")
+    assert "fleeting" not in run("pg_dump", env=server.environment())
+    shown = run("psql", env=server.environment(), stdin="CREATE TEMP TABLE own (id int UNIQUE);\n\\d own\n\\dt\n")
+    assert ("own_id_key" in shown, "fleeting" in shown) == (True, False)
+
+
 @pytest.mark.parametrize("option", ["--exit-on-error", long("--single-transaction")])
 def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: str, tmp_path: Path, option) -> None:
     def dump(*source: str, env: dict[str, str] | None = None) -> list[str]:

@@ -250,7 +250,10 @@ class TransactionManager:
                             each.drawn = error.info.detail.get(effects.DRAWN)
                 else:
                     self._send_notices([each for result in results for each in result.notices])
-                    await self._apply_effects(command, [each for result in results for each in result.effects])
+                    if found := [each for result in results for each in result.effects]:
+                        await self._apply_effects(
+                            command._replace(kind=WRITE) if statements[0].writes else command, found
+                        )
                     return results
             raise NotSupported("an advisory lock whose key differs in each run, as with random(): compute it first")
         finally:
@@ -275,7 +278,16 @@ class TransactionManager:
                 if command.kind != READ:
                     self.locks.keep_for_transaction()
             else:
-                await self._apply(each)
+                await self._apply_to_session(command, each)
+
+    async def _apply_to_session(self, command: SqlCommand, effect: Effect) -> None:
+        """The session has limits that the embedded PostgreSQL does not check."""
+        try:
+            await self._apply(effect)
+        except StoreError as error:
+            if command.kind == READ or (self.block is not None and self.block.txn is not None):
+                raise
+            raise ResultsLost(f"the statement is committed, but its set_config has failed: {error}") from error
 
     async def _reserve(self, request: Effect) -> None:
         self.require_writer()
