@@ -5,6 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import psycopg
 import pytest
 
 from tests.pgwire.sessions import differences
@@ -87,9 +88,16 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.parametrize("name", ["sequences", "settings", "locks", long("code")])
+@pytest.mark.parametrize("name", ["sequences", long("settings"), "locks", long("code")])
 def test_sessions_get_the_answers_of_postgresql(server: SqlServer, database: str, name: str) -> None:
     assert not (found := differences(server, database, SCRIPTS[name])), found
+
+
+def test_a_write_whose_setting_is_too_large_is_reported_as_committed(connection) -> None:
+    connection.execute("CREATE TABLE long_settings (t text)")
+    with pytest.raises(psycopg.Error, match="is committed"):
+        connection.execute("INSERT INTO long_settings VALUES (set_config('a.b', repeat('x', 40000), false))")
+    assert connection.execute("SELECT count(*) FROM long_settings").fetchone() == (1,)
 
 
 def test_a_statement_that_waits_for_a_lock_leaves_its_rows_to_the_holder(server: SqlServer, connection) -> None:

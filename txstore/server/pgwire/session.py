@@ -100,7 +100,9 @@ class SqlSession:
 
     def _warn(self, severity: str, sqlstate: str, message: str, **details: str) -> None:
         if severity == "INFO" or self.settings.wants(severity):
-            self.channel.send(messages.notice_response(notice_fields(severity, sqlstate, message, details)))
+            self.channel.send(
+                messages.notice_response(notice_fields(severity, sqlstate, message, details), self.settings.encoding)
+            )
 
     async def _apply(self, effect: effects.Effect) -> None:
         """Carries out a statement's call of pg_notify or set_config."""

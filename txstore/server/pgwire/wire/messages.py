@@ -83,8 +83,8 @@ def error_response(fields: dict[str, str], kind: bytes = b"E", encoding: Encodin
     return framed(kind, strings(*[letter + text for letter, text in fields.items() if text], "", encoding=encoding))
 
 
-def notice_response(fields: dict[str, str]) -> bytes:
-    return error_response(fields, b"N")
+def notice_response(fields: dict[str, str], encoding: Encoding = UTF8) -> bytes:
+    return error_response(fields, b"N", encoding)
 
 
 def notification(sender: int, channel: str, payload: str) -> bytes:
