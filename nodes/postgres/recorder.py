@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 
 from nodes.postgres.bodies import SCHEMA_CHANGES
+from nodes.postgres.grants import is_on_database
 from nodes.postgres.sandbox import PLANNED, Sandbox, relations_in, user_frames
 from txstore.errors import NotSupported, truncate_message
 from txstore.protocol.lexer import split_statements
@@ -25,8 +26,7 @@ _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]|:(?:location|stmt_len) \d+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
 _FUNCTION = re.compile(r" :funcid (\d+) ")
 _NO_SCHEMA_CHANGE = re.compile(
-    r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY"
-    "|.*ROLE"
+    r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
 )
 NEXTVAL, SETVAL = {"1574"}, {"1576", "1765"}  # the ids of these functions
 
@@ -130,6 +130,8 @@ class BlockRecorder(Recorder):
         commands = {tokens[0].text for tokens in split_statements(running)}
         if commands.isdisjoint(SCHEMA_CHANGES) or user_frames(stack) != 1 or _NO_SCHEMA_CHANGE.match(utility):
             return super()._on_utility(utility, stack)
+        if is_on_database(running):
+            return "privileges ON DATABASE in a DO block: send the statement by itself"
         self._with_effects.add(running)
         self.changes_schema, self._is_exact = True, False
         return ""

@@ -111,6 +111,44 @@ GRANT USAGE ON SCHEMA public TO PUBLIC
 SET ROLE staff
 TABLE notes
 RESET ROLE
+CREATE EXTENSION pg_trgm
+SET ROLE staff
+SELECT note(1)
+RESET ROLE
+GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO staff
+DO $$ BEGIN REVOKE SELECT ON notes FROM staff; END $$
+CREATE SCHEMA AUTHORIZATION staff
+SET ROLE staff
+SELECT note(1)
+CREATE FUNCTION peek() RETURNS int LANGUAGE plpgsql AS 'BEGIN RETURN (SELECT max(a) FROM notes); END'
+SELECT peek()
+DO $$ BEGIN DELETE FROM notes; END $$
+DO $$ BEGIN PERFORM nextval('firm.pay_id_seq'); END $$
+CREATE TABLE stolen AS TABLE notes
+CREATE TABLE probe (a int REFERENCES firm.pay)
+CREATE VIEW window_on_notes AS TABLE notes
+TABLE window_on_notes
+CREATE MATERIALIZED VIEW stolen AS TABLE notes
+CREATE TEMP TABLE stolen AS TABLE notes
+CREATE TABLE probe (a int DEFAULT peek(), b int DEFAULT nextval('firm.pay_id_seq'))
+INSERT INTO probe (b) VALUES (1)
+INSERT INTO probe (a) VALUES (1)
+SELECT last_value FROM pg_sequences WHERE sequencename = 'pay_id_seq'
+BEGIN; TRUNCATE notes
+ROLLBACK
+RESET ROLE
+TABLE staff.window_on_notes
+GRANT TRUNCATE ON notes TO staff
+SET ROLE staff
+BEGIN; TRUNCATE notes
+COMMIT
+RESET ROLE
+SELECT nextval('firm.pay_id_seq'), count(*) FROM notes
+REVOKE EXECUTE ON FUNCTION note FROM staff
+SET ROLE staff
+SELECT note(1)
+RESET ROLE
+DROP EXTENSION pg_trgm
 ALTER USER ann CREATEDB
 SET ROLE ann
 CREATE DATABASE annex TEMPLATE postgres

@@ -11,17 +11,20 @@ import psycopg
 import pytest
 
 from nodes.postgres.server import installation
+from tests.support.backups import JOBS, restore_from
 from tests.support.cluster import ROOT
 from tests.support.docs import examples
 from tests.support.reference import reference
 from tests.support.rest import ApiClient, http_client
-from tests.support.sql_server import PASSWORD, SqlServer
-from tests.support.waiting import TIMEOUT_S
+from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
+from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.applications import role_right
 from txstore.protocol.requests import Request, Statement, StatementContext
 from txstore.protocol.roles import FIRST_USER, SET_ROLES, system_statement
+from txstore.server.backups import dump
+from txstore.server.backups.archive import Archive
 
 SCRIPT = Path(__file__).with_name("privileges.sql").read_text()
 DENIED = "42501"
@@ -121,8 +124,8 @@ def test_the_guide_runs_and_its_dump_restores_owners_and_privileges(server: SqlS
 
     listings = "\n\\du\n\\drg\n\\dn+ oven\n\\dt oven.*\n\\dp oven.*\n\\ddp oven\n"
     run("psql", stdin="".join(code for code, _ in examples(ROOT / "docs/how-to/privileges.md", "sql")))
-    before, dump = run("psql", stdin=listings), run("pg_dump", "--schema=oven")
-    run("psql", stdin=f"SET client_min_messages = error; DROP SCHEMA oven CASCADE;\n{dump}")
+    before, script = run("psql", stdin=listings), run("pg_dump", "--schema=oven")
+    run("psql", stdin=f"SET client_min_messages = error; DROP SCHEMA oven CASCADE;\n{script}")
     assert "analysts=r/bakery" in before
     assert run("psql", stdin=listings) == before
 
@@ -191,3 +194,19 @@ def test_connect_is_checked_at_the_log_in_and_afterwards(
     with pytest.raises(psycopg.OperationalError, match='permission denied for database "club"'):
         server.connect("finn", dbname="club", password="changed")
     connection.execute("DROP DATABASE club")
+
+
+@pytest.mark.long
+def test_a_restore_brings_back_the_roles_with_their_privileges(tmp_path: Path) -> None:
+    archive, topology = Archive(str(tmp_path / "archive")), {"nodes": 1, "shards": 1, "replicas": 1}
+    with serve_sql(tmp_path / "old", **topology) as old, old.connect() as admin, old.cluster.client() as client:
+        add_user(admin, "gus")
+        admin.execute("CREATE TABLE shown (a serial); CREATE TABLE hidden (); ALTER TABLE shown OWNER TO gus")
+        admin.execute("GRANT CREATE ON SCHEMA public TO gus; GRANT CREATE ON DATABASE txstore TO gus")
+        dump.back_up(client, archive, JOBS)
+    with serve_sql(tmp_path / "new", **topology) as new, new.cluster.client() as client:
+        restore_from(client, archive)
+        eventually(lambda: client.query("SELECT to_regrole('gus')::text")[0][0])
+        with new.connect("gus") as gus:
+            gus.execute("INSERT INTO shown DEFAULT VALUES; CREATE TABLE more (); CREATE SCHEMA own")
+            assert outcome(gus, "TABLE hidden") == DENIED
