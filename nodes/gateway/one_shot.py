@@ -482,6 +482,8 @@ class OneShotRequest:
         self._txn = txn = self._gateway.attempts.new_txn_id(commit_group, self.user)
         self.id = ids.to_text(txn)
         self._results = [Result() for _ in self.bounds] if self.bounds[0].kind == DDL else None
+        if self._results and self.changer is not None:
+            self._results[-1].notices = self.changer.warnings
         self._priority = self._priority or priorities.provisional_priority(txn)
         if self._on_started is not None:
             self._on_started(self.id)

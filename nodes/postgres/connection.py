@@ -13,7 +13,7 @@ import os
 import re
 import select
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
@@ -42,6 +42,7 @@ from txstore.errors import (
 CONNECT_S, RETRY_S = 60.0, 0.01
 SUPERUSER = "txstore_superuser"
 CHUNK_ROWS = 100
+MAX_WARNINGS = 100
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = sandbox.FIRST_USER_ID
 MAX_DATABASES = 48  # beyond this many, unused ones are dropped; an empty one takes 8 MB of disk
@@ -60,6 +61,7 @@ _CLASSES: dict[str, type[StoreError]] = {
 # setup/ denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
 _DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
+_NOT_GRANTED = ("01006", "01007")
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
 _DETAILS = {
@@ -97,6 +99,8 @@ class PostgresConnection:
         self._refusal = ""  # of the sandbox
         self.effects: list[bytes] = []  # see effects.py
         self.missing_extensions: list[str] = []  # see builds.py
+        self.routines: Container[str] = ()  # the names of the users' own
+        self.warnings: list[dict[str, str]] = []  # that a GRANT or a REVOKE has not done all that it says
         until = time.monotonic() + CONNECT_S
         while True:
             try:
@@ -135,7 +139,10 @@ class PostgresConnection:
             self.effects.append(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
             return ""
         if notice.error_field(DiagnosticField.SOURCE_FUNCTION) != b"elog_node_display":
-            self.sandbox.on_message({name: text for name, code in _NOTICE.items() if (text := _field(notice, code))})
+            fields = {name: text for name, code in _NOTICE.items() if (text := _field(notice, code))}
+            if fields["sqlstate"] in _NOT_GRANTED and "where" not in fields and len(self.warnings) < MAX_WARNINGS:
+                self.warnings.append(fields)
+            self.sandbox.on_message(fields)
             return ""
         tree = (notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1")
         title, stack = _field(notice, DiagnosticField.MESSAGE_PRIMARY), _field(notice, DiagnosticField.CONTEXT)
@@ -247,7 +254,7 @@ class PostgresConnection:
         except psycopg.OperationalError as error:
             raise _lost() from error
         if failure is not None:
-            raise explained(_error_of(failure), self.missing_extensions) if self.is_open else _lost()
+            raise explained(_error_of(failure, self.routines), self.missing_extensions) if self.is_open else _lost()
 
     def _next_result(self) -> Result | None:
         while self._connection.is_busy():
@@ -309,7 +316,7 @@ def _field(result: Result, name: DiagnosticField) -> str:
     return (result.error_field(name) or b"").decode(errors="replace")
 
 
-def _error_of(result: Result) -> StoreError:
+def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
     field = partial(_field, result)
     sqlstate, message = field(DiagnosticField.SQLSTATE), field(DiagnosticField.MESSAGE_PRIMARY)
     detail: dict[str, object] = {name: truncate_message(field(code)) for name, code in _DETAILS.items() if field(code)}
@@ -323,7 +330,7 @@ def _error_of(result: Result) -> StoreError:
         return NotSupported("a function in another language than SQL or PL/pgSQL")
     if message == "invalid transaction termination":
         return NotSupported("COMMIT or ROLLBACK in a procedure or a DO block: end the transaction in the client")
-    if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)):
+    if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)) and denied[1] not in routines:
         return NotSupported(
             f"the function {denied[1]}: remove it from this statement, or from the view, CHECK or default that calls it"
             " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/reference/sql.md"

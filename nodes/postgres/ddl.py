@@ -191,10 +191,11 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         built_in = grants.changed_built_ins(database, self.request.statements)
         built_in += public_schema.changed_entry(database, dry_run)
         plan = plan_change(self.request, database.entries, dry_run, database, built_in)
-        plan.fill = fill
+        plan.fill, plan.warnings = fill, database.connection.warnings
         return plan
 
     def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
+        database.connection.warnings = []
         existing = objects = database.objects()
         # A table of version 0.2.0 has no entry for the index of its primary key.
         ids = [

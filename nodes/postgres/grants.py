@@ -141,6 +141,7 @@ def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPl
     (sql,), connection, put = request.statements, database.connection, dict[str, TableDef]()
     connection.describe(sql)  # this only checks the syntax
     prepare(database, sql)
+    connection.warnings = []
     tokens, lexemes = tokenize(sql), _lexemes(sql)
     first, end = lexemes.index("on") + 2, lexemes.index("to" if lexemes[0] == "grant" else "from")
     ((own_name,),) = connection.rows("SELECT pg_catalog.txstore_real_current_database()")
@@ -151,9 +152,13 @@ def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPl
             connection.execute(f"{sql[: tokens[first].start]} {quote(own_name)} {sql[tokens[end].start :]}")
             leave(database, request.times)
             put[entry.name] = replace(entry, privileges=_read(database, 0, "database"))
+            for each in connection.warnings:
+                each["message"] = each["message"].replace(own_name, entry.short_name)
         except BadRequest as error:
             error.info.message = error.info.message.replace(f"database {own_name}", f"database {entry.short_name}")
             raise
         finally:
             database.roll_back()
-    return DdlPlan(commit_of(request, database.entries, list(put.values()), []), list(put))
+    return DdlPlan(
+        commit_of(request, database.entries, list(put.values()), []), list(put), warnings=connection.warnings
+    )

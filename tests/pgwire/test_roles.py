@@ -97,6 +97,10 @@ def test_a_user_and_an_application_get_only_what_their_role_has(
         assert outcome(dora, "SHOW timezone") == [("Asia/Tokyo",)]
         with dora.cursor().copy("COPY inbox FROM STDIN") as copy:
             copy.write_row([1])
+        warnings = list[str | None]()
+        dora.add_notice_handler(lambda notice: warnings.append(notice.sqlstate))
+        dora.execute("GRANT SELECT ON inbox TO dora")
+        assert warnings == ["01007"]
         refused = (
             "TABLE inbox", "COPY inbox TO STDOUT", "SET ROLE admin", "SELECT set_config('role', 'postgres', false)",
             "GRANT writers TO dora", "ALTER USER dora SUPERUSER", "ALTER USER admin PASSWORD NULL",

@@ -65,6 +65,7 @@ class SchemaChanger:
         self._lock_timeout_ms = first.lock_timeout_ms
         self._sequences: SequenceSource = gateway.sequences
         self.rows_read = 0
+        self.warnings: list[dict[str, str]] = []  # of the last plan
         self.internal_txn = b""  # the newest one
         self._has_staged = False
         self._copied: list[tuple[int, int]] = []
@@ -85,6 +86,7 @@ class SchemaChanger:
         if change.unread_sequences:
             await self._read_last_values(change.unread_sequences)
             return await self.plan(is_current)
+        self.warnings = change.warnings
         for name in change.changed:
             if self._request.is_restore or name.startswith(self._reserved_prefix):
                 check_reserved_table(name, self._user)

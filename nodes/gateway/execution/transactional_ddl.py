@@ -78,14 +78,17 @@ class TransactionalDdl:
         with self.access.atomic(SAVEPOINT):  # a query that needs an advisory lock comes again
             for number, statement in enumerate(statements):
                 try:
-                    fill = await self._change(statement, now_us, deadline)
-                    results.append(Result() if fill is None else await self._fill(statement, fill, now_us, deadline))
+                    changer = await self._change(statement, now_us, deadline)
+                    if changer.fill is None:
+                        results.append(Result(notices=changer.warnings))
+                    else:
+                        results.append(await self._fill(statement, changer.fill, now_us, deadline))
                 except StoreError as error:
                     error.info.statement = number
                     raise
         return results
 
-    async def _change(self, statement: Statement, now_us: int, deadline: int) -> Fill | None:
+    async def _change(self, statement: Statement, now_us: int, deadline: int) -> _TxnSchemaChanger:
         if self.reserved - self.last_version < MIN_SPARE and not is_truncate(statement.sql):
             await self.reserve(MIN_SPARE, deadline)
         self.access.note_context(statement.context)
@@ -93,7 +96,7 @@ class TransactionalDdl:
         changer = _TxnSchemaChanger(self, statement, deadline, statement.now_us or now_us)
         await changer.run(await self.access.with_verified_errors(changer.plan(), deadline), self.access)
         self.access.written = written | changer.deleted
-        return changer.fill
+        return changer
 
     async def _fill(self, statement: Statement, fill: Fill, now_us: int, deadline: int) -> Result:
         """Gives a table or a materialized view the rows of its query (decision 023)."""

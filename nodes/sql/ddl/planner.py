@@ -211,6 +211,7 @@ class DdlPlan(msgspec.Struct, array_like=True):
     truncated: list[IndexedTable] = []  # the request only deletes their rows
     needs_transaction: bool = False  # the statements must be planned one by one, in a private catalog
     fill: Fill | None = None
+    warnings: list[dict[str, str]] = []  # as in `Result.notices`
 
 
 def plan_change(

@@ -222,7 +222,7 @@ def _run(request: Request, body: OneShot, key: str, dbname: str) -> Reply:
         if may_write or error.info.sqlstate != "25006":
             raise
         if not any(databases) and is_admitted(request.user, WRITE_SOME):
-            return _run(request, body, key)
+            return _run(request, body, key, dbname)
         raise Forbidden(denial_message(request, WRITE)) from error
 
 
