@@ -41,8 +41,8 @@ def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
 
 
 def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
-    """Returns the statements that undo `enter_sql`. The rollback does that too."""
-    script = [f"SET LOCAL {name} TO DEFAULT" for name in ("role", *_settings(database))]
+    """Returns the statements that undo `enter_sql`, and a changed search path. The rollback does that too."""
+    script = [f"SET LOCAL {name} TO DEFAULT" for name in dict.fromkeys(["role", "search_path", *_settings(database)])]
     return "; ".join(script if times == DEFAULT_TIMES else [*script, time_settings_sql(STORED_TIMES)])
 
 

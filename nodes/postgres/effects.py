@@ -72,8 +72,8 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
         if plan.context.refilled and each.kind in (SET, SET_LOCAL):  # its owner must not change another's session
             continue
-        if plan.written and each.kind in (SET, SET_LOCAL) and each.name in _SHAPE_PLANS:
-            raise NotSupported(f"set_config of {each.name} in a statement that writes: use SET before it")
+        if (plan.written or plan.skip_locked_scans) and each.kind in (SET, SET_LOCAL) and each.name in _SHAPE_PLANS:
+            raise NotSupported(f"set_config of {each.name} in a statement that writes or skips rows: use SET before it")
         unlocks_later = unlocks_later or (each.kind == UNLOCK and each.name != "")
         if not is_undone or each.kind in (LOCK, UNLOCK):
             found.append(each)

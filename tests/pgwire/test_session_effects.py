@@ -44,6 +44,8 @@ SCRIPTS = {
         SHOW lock_timeout; SHOW app.tenant; RESET app.tenant; SHOW app.tenant
         SELECT set_config('TimeZone', 'Asia/' || 'Tokyo', false), to_timestamp(0)::text; SHOW timezone
         BEGIN DEFERRABLE; SHOW transaction_deferrable; COMMIT; SHOW transaction_deferrable
+        SELECT set_config('search_path', 'pg_' || 'catalog', true), current_schema
+        SELECT current_schema, count(*) FROM tenants
         SELECT 1, set_config('nothing', '', false) -- fails
         SELECT 1, set_config('role', 'txstore', false) -- refused
         SELECT 1, set_config('txstore.session', '{}', false) -- refused

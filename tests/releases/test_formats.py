@@ -46,6 +46,8 @@ PLANNED: dict[str, list[str]] = {
         "PrepareTxn.is_tentative is new",
         "PrepareTxn.rows: ListType.0: ShardRows.scanned is new",
         "RecoveryPoint is new",
+        "Result.description: Description.only_changes_session is new",
+        "Result.notices is new",
         "Result.effects is new",
         "Result.tag is new",
         "Spill.ddl is new",

@@ -86,14 +86,18 @@ DO $$ DECLARE each record; BEGIN
     END LOOP;
 END $$;
 
--- Its body is bound now. So it needs no search path of its own, which would undo a change of the caller's.
-ALTER FUNCTION txstore_set SET search_path = pg_catalog, pg_temp;
-CREATE FUNCTION pg_catalog.set_config(text, text, bool) RETURNS text SECURITY DEFINER LANGUAGE sql
-    RETURN CASE WHEN lower($1 COLLATE "C") IN ('timezone', 'datestyle', 'intervalstyle', 'search_path')
-        THEN txstore_real_set_config($1, txstore_set(lower($1 COLLATE "C"), $2, $3), true) ELSE txstore_set(lower($1 COLLATE "C"), $2, $3) END;
+-- Some settings hold for the rest of the statement. A local search path would end with this function.
+CREATE FUNCTION pg_catalog.set_config(text, text, bool) RETURNS text SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE name text := lower($1 COLLATE "C"); shown text := txstore_set(name, $2, $3); BEGIN
+    RETURN CASE WHEN name IN ('timezone', 'datestyle', 'intervalstyle', 'search_path')
+        THEN txstore_real_set_config(name, shown, false) ELSE shown END;
+END $$;
 REVOKE EXECUTE ON FUNCTION txstore_report, txstore_remember, txstore_advisory, txstore_notify, txstore_set FROM PUBLIC;
 
 -- The built-in functions check the privileges, and know the values that this statement has taken.
+ALTER FUNCTION txstore_real_currval STABLE;
+ALTER FUNCTION txstore_real_lastval STABLE;
 GRANT EXECUTE ON FUNCTION txstore_real_currval, txstore_real_lastval TO PUBLIC;
 CREATE FUNCTION pg_catalog.currval(regclass) RETURNS int8 STRICT LANGUAGE plpgsql SET search_path = public AS $$
 DECLARE known int8 := txstore_session() -> 'currval' ->> $1::text; BEGIN

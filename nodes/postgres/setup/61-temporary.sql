@@ -15,8 +15,8 @@ END $$;
 CREATE PROCEDURE pg_catalog.txstore_populate(view regclass) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN UPDATE pg_class SET relispopulated = true WHERE oid = view; END $$;
 
-CREATE FUNCTION pg_catalog.txstore_check_concurrent_refresh(view regclass, with_data bool) RETURNS void LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+CREATE FUNCTION pg_catalog.txstore_check_concurrent_refresh(view regclass, with_data bool) RETURNS void
+    STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     IF (SELECT relkind <> 'm' FROM pg_class WHERE oid = view) THEN
         RETURN;
     ELSIF (SELECT NOT relispopulated FROM pg_class WHERE oid = view) THEN
