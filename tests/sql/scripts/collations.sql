@@ -34,6 +34,8 @@ INSERT INTO visits VALUES (4, 'eve') -- fails
 UPDATE visits SET name = 'eve' WHERE id = 3 -- fails
 UPDATE visits SET name = 'AL' WHERE id = 3
 SELECT ('2020-01-0' || length(name) || left(name, 0))::date FROM visits
+CREATE FUNCTION visits_of(who TEXT) RETURNS int8 LANGUAGE plpgsql AS $$ BEGIN RETURN (SELECT count(*) FROM visits WHERE word = who); END $$
+SELECT visits_of(name), visits_of('ada') FROM users
 SELECT count(DISTINCT name), count(nullif(name, 'Ada')) FROM visits
 SELECT count(*) FROM visits GROUP BY name ORDER BY 1
 SELECT id, alias FROM visits JOIN users USING (name) WHERE id < 3 ORDER BY 1

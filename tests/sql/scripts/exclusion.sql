@@ -12,14 +12,19 @@ INSERT INTO stays VALUES (7, 2, 8, 12) ON CONFLICT ON CONSTRAINT stays_int4range
 ALTER TABLE stays RENAME last TO until
 UPDATE stays SET until = 11 WHERE id = 2 -- fails
 SELECT id FROM stays WHERE room = 1 AND NOT is_off ORDER BY 1
+CREATE FUNCTION book(day INT) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN INSERT INTO stays VALUES (100 + day, 2, day, day + 1); RETURN true; EXCEPTION WHEN exclusion_violation THEN RETURN false; END $$
+SELECT book(3), book(30)
 CREATE TABLE spans (id INT PRIMARY KEY, span INT4RANGE)
 INSERT INTO spans VALUES (1, '[1,3)'), (2, '[3,5)'), (3, '[4,6)')
 ALTER TABLE spans ADD CONSTRAINT apart EXCLUDE USING gist (span WITH &&) DEFERRABLE -- fails
 DELETE FROM spans WHERE id = 3
 ALTER TABLE spans ADD CONSTRAINT apart EXCLUDE USING gist (span WITH &&) DEFERRABLE
+CREATE FUNCTION widen() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NEW.span := NEW.span + int4range(upper(NEW.span), 20); RETURN NEW; END $$
+CREATE TRIGGER widen BEFORE INSERT ON spans FOR EACH ROW EXECUTE FUNCTION widen()
 UPDATE spans SET span = int4range(lower(span) + 2, upper(span) + 2)
 INSERT INTO spans VALUES (3, '[6,9)') -- fails
 UPDATE spans SET span = '[1,6)' WHERE id = 1 -- fails
+DO $$ BEGIN INSERT INTO spans VALUES (3, '[6,9)'); END $$ -- fails
 ALTER TABLE spans DROP CONSTRAINT apart
 INSERT INTO spans VALUES (3, '[6,9)')
 CREATE TABLE cages (id INT PRIMARY KEY, cage NUMERIC, animal TEXT, tag INT, EXCLUDE USING gist (cage WITH =, animal WITH <>), EXCLUDE (tag WITH =))

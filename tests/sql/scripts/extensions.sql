@@ -18,7 +18,7 @@ CREATE EXTENSION IF NOT EXISTS citext
 CREATE EXTENSION hstore
 CREATE EXTENSION ltree
 CREATE EXTENSION pg_trgm
-CREATE EXTENSION unaccent
+DO $$ BEGIN CREATE EXTENSION IF NOT EXISTS unaccent; END $$
 CREATE EXTENSION btree_gin
 CREATE EXTENSION fuzzystrmatch SCHEMA more
 CREATE EXTENSION pgcrypto
@@ -59,6 +59,8 @@ SELECT id FROM posts WHERE author = 'ADA@x' AND title % 'two word'
 CREATE TABLE tagged (tags CITEXT[] REFERENCES people (tags)) -- refused
 CREATE FUNCTION nick_of(CITEXT) RETURNS HSTORE LANGUAGE sql AS $$SELECT hstore(nick, NULL) FROM people WHERE email = $1$$
 SELECT nick_of(author), replace(author, 'A', 'o') FROM posts
+CREATE FUNCTION enrol(who CITEXT) RETURNS bool LANGUAGE plpgsql AS $$ BEGIN INSERT INTO people (email) VALUES (who); RETURN true; EXCEPTION WHEN unique_violation THEN RETURN false; END $$
+SELECT enrol('ADA@x'), enrol('new')
 CREATE TABLE words (word TEXT PRIMARY KEY)
 INSERT INTO words VALUES ('a'), ('A')
 ALTER TABLE words ALTER word TYPE CITEXT -- fails
@@ -87,6 +89,12 @@ DROP EXTENSION citext -- fails
 DROP EXTENSION pg_trgm, citext CASCADE
 SELECT * FROM posts ORDER BY 1
 SELECT 'word' % 'words' -- fails
-DROP SCHEMA more CASCADE
+CREATE EXTENSION citext SCHEMA more
+CREATE TABLE names (name more.citext UNIQUE, other more.citext REFERENCES names (name))
+INSERT INTO names VALUES ('A', 'a')
+ALTER SCHEMA more RENAME TO less
+SELECT name = 'a', less.levenshtein(name, 'b') FROM names WHERE name OPERATOR(less.=) 'a'
+INSERT INTO names VALUES ('a') -- fails
+DROP SCHEMA less CASCADE
 DROP EXTENSION IF EXISTS hstore, ltree, btree_gin, fuzzystrmatch, pgcrypto, "uuid-ossp" CASCADE
 SELECT extname FROM pg_extension
