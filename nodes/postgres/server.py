@@ -137,7 +137,7 @@ class PostgresServer:
             archive.extractall(data)
         for stale in self.socket_dir.glob(".s.PGSQL.*"):
             stale.unlink()
-        settings = {**SETTINGS, "unix_socket_directories": self.socket_dir}
+        settings = {**SETTINGS, "unix_socket_directories": self.socket_dir, "extension_control_path": f"{data}:$system"}
         options = [f"--{name}={value}" for name, value in settings.items()]
         with self._start("postgres", "-D", data, *options, stderr=None) as process:
             ended = os.pidfd_open(process.pid)

@@ -90,6 +90,15 @@ def test_an_uncommitted_stay_blocks_only_its_own_room(server, connection, level,
             other.execute("INSERT INTO stays VALUES (3, 1, '[4,9)')")
 
 
+def test_nobody_takes_the_name_of_an_uncommitted_extensions_type(server, connection):
+    connection.execute("BEGIN; CREATE EXTENSION ltree")
+    with server.connect() as other:
+        other.execute("SET lock_timeout = 50")
+        with pytest.raises(psycopg.errors.LockNotAvailable):
+            other.execute("CREATE TABLE lquery (a INT)")
+    connection.execute("ROLLBACK")
+
+
 def test_the_types_of_extensions_have_lasting_ids_and_the_binary_format(connection, database):
     data, answers = {'a"\\': "ä, =>", "NULL": None}, []
     with psycopg.connect(database, autocommit=True) as theirs:

@@ -24,6 +24,7 @@ LONG_SCRIPTS = (
     "inline",
     "names",
     "extensions",
+    "exclusion",
     "edge_cases",
     "rare_types",
     "embedded_postgres",

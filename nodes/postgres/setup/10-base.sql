@@ -186,7 +186,7 @@ CREATE FUNCTION pg_catalog.txstore_write_out(value text, type regtype) RETURNS t
 DECLARE words text := txstore_time_words(); at int := 0; word text; BEGIN
     IF now() IS NULL THEN
         RETURN NULL;
-    ELSIF EXISTS (SELECT FROM pg_cast WHERE castsource = 'text'::regtype AND casttarget = type) THEN  -- see below
+    ELSIF type::oid < 16384 AND EXISTS (SELECT FROM pg_cast WHERE castsource = 'text'::regtype AND casttarget = type) THEN  -- see below
         RETURN CASE WHEN (pg_input_error_info(value, type::text)).sql_error_code = '22007' THEN value
             ELSE txstore_write_out(value) END;
     ELSIF pg_input_is_valid(regexp_replace(value, words, 'x', 'g'), type::text) THEN

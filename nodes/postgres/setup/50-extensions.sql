@@ -1,14 +1,22 @@
 -- Extensions, collations, and the configurations and dictionaries of text search (decision 022).
 
--- These extensions only compute: they keep no state, run no SQL, and need no superuser.
+-- These extensions only compute: they keep no state, and run no SQL.
 CREATE FUNCTION pg_catalog.txstore_extensions() RETURNS name[] IMMUTABLE LANGUAGE sql
-    RETURN '{btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
+    RETURN '{bloom, btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
         uuid-ossp}'::name[];
+
+-- Django offers bloom, which PostgreSQL reserves for superusers. server.py puts this trusted copy first on the path.
+DO $$ DECLARE source text := (SELECT setting || '/extension' FROM pg_config WHERE name = 'SHAREDIR'); BEGIN
+    IF 'bloom' IN (SELECT name FROM txstore_real_pg_available_extensions()) THEN
+        EXECUTE format('COPY (SELECT WHERE false) TO PROGRAM %L', format('mkdir extension && cp %1$L/bloom--* extension'
+            ' && (cat %1$L/bloom.control && echo trusted = true) > extension/bloom.control', source));
+    END IF;
+END $$;
 
 DO $$ DECLARE name text; BEGIN
     FOREACH name IN ARRAY '{pg_available_extensions, pg_available_extension_versions}'::text[] LOOP
         EXECUTE format('CREATE OR REPLACE FUNCTION pg_catalog.%1$s(%2$s) RETURNS SETOF record STABLE LANGUAGE sql
-            AS $b$SELECT * FROM txstore_real_%1$s() WHERE name = ANY(txstore_extensions())$b$',
+            AS $b$SELECT DISTINCT ON (1, 2) * FROM txstore_real_%1$s() WHERE name = ANY(txstore_extensions())$b$',
             name, pg_get_function_arguments(name::regproc));
     END LOOP;
 END $$;

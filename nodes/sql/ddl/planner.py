@@ -32,6 +32,7 @@ from nodes.sql.privileges import PUBLIC_DROPPED
 from nodes.sql.schema import (
     CATALOG_TABLE,
     DATABASE,
+    EXTENSION,
     NO_LAYER,
     ROLE,
     SEQUENCE,
@@ -116,12 +117,14 @@ def _locks(catalog: Catalog, change: Change) -> list[Lock]:
     needed = {each.id for entry in change.put for each in catalog.dependencies(entry)} - {CATALOG_TABLE, *change.ids}
     named = [each for each in change.put if not each.job_id or each.kind == DATABASE]
     names = [each.name for each in named if catalog.table(each.name) is None]
+    # The members of an extension take names without locking them.
+    adds_members = any(each.kind == EXTENSION and namespace_of(each.name) == catalog.namespace for each in named)
     return [
         *[Lock(id, b"", "X") for id in sorted(set(change.ids))],
         *[Lock(id, b"", "IS") for id in sorted(needed)],
         *([Lock(CATALOG_TABLE, b"", "IX")] if names else []),  # the locks of very many names are escalated
         *[Lock(CATALOG_TABLE, keys.encode([TEXT], [name]), "X") for name in names],
-        *([_namespace_lock(catalog.namespace, "S")] if names else []),
+        *([_namespace_lock(catalog.namespace, "X" if adds_members else "S")] if names else []),
     ]
 
 

@@ -20,14 +20,16 @@ CREATE EXTENSION ltree
 CREATE EXTENSION pg_trgm
 DO $$ BEGIN CREATE EXTENSION IF NOT EXISTS unaccent; END $$
 CREATE EXTENSION btree_gin
+CREATE EXTENSION bloom
 CREATE EXTENSION fuzzystrmatch SCHEMA more
 CREATE EXTENSION pgcrypto
 CREATE EXTENSION "uuid-ossp" WITH SCHEMA pg_catalog
 COMMENT ON EXTENSION pg_trgm IS 'it''s; near'
 SELECT extname, extversion, extnamespace::regnamespace::text, obj_description(oid, 'pg_extension') FROM pg_extension ORDER BY 1
-SELECT name, default_version, installed_version FROM pg_available_extensions WHERE name IN ('citext', 'btree_gist') ORDER BY 1
+SELECT name, default_version, installed_version FROM pg_available_extensions WHERE name IN ('bloom', 'citext', 'btree_gist') ORDER BY 1
 SELECT 'word' % 'words', similarity('word', 'two words'), unaccent('Hôtel'), more.levenshtein('a', 'bc'), digest('a', 'sha1')
 SELECT uuid_generate_v5(uuid_ns_dns(), 'a'), crypt('a', '$1$abcdefgh')
+SELECT 'now'::citext, '{today}'::citext[], 'now=>today'::hstore, 'a.now'::ltree
 CREATE TABLE people (email CITEXT PRIMARY KEY, nick CITEXT UNIQUE DEFERRABLE, id UUID DEFAULT uuid_generate_v4(), tags CITEXT[] UNIQUE)
 INSERT INTO people (email, nick, tags) VALUES ('Ada@x', 'a', '{A}'), ('bob@X', 'B', '{b}'), ('Äl@x', 'c', NULL)
 INSERT INTO people (email) VALUES ('ADA@X') -- fails
@@ -54,6 +56,7 @@ UPDATE people SET email = 'aDa@x' WHERE nick = 'A'
 SELECT id, author FROM posts ORDER BY 1
 CREATE UNIQUE INDEX ON posts (author) -- fails
 CREATE INDEX ON posts (author)
+CREATE INDEX ON posts USING bloom (id, title)
 CREATE INDEX ON posts USING gin (id, title gin_trgm_ops)
 SELECT id FROM posts WHERE author = 'ADA@x' AND title % 'two word'
 CREATE TABLE tagged (tags CITEXT[] REFERENCES people (tags)) -- refused
@@ -96,5 +99,5 @@ ALTER SCHEMA more RENAME TO less
 SELECT name = 'a', less.levenshtein(name, 'b') FROM names WHERE name OPERATOR(less.=) 'a'
 INSERT INTO names VALUES ('a') -- fails
 DROP SCHEMA less CASCADE
-DROP EXTENSION IF EXISTS hstore, ltree, btree_gin, fuzzystrmatch, pgcrypto, "uuid-ossp" CASCADE
+DROP EXTENSION IF EXISTS hstore, ltree, btree_gin, bloom, fuzzystrmatch, pgcrypto, "uuid-ossp" CASCADE
 SELECT extname FROM pg_extension
