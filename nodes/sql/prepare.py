@@ -86,9 +86,9 @@ class _Shape:
 class PlanCache:
     """Keeps plans while the entries that they rely on are unchanged, and evicts the least recently used."""
 
-    def __init__(self, size: int = 2_000, weight: int = 4 << 20) -> None:
+    def __init__(self, size: int = 2_000, weight: int = 4 << 20, is_short_lived: bool = False) -> None:
         """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form."""
-        self._size = size
+        self._size, self._is_short_lived = size, is_short_lived
         self._free_bytes = weight
         self._plans: OrderedDict[PlanKey, tuple[Binder, int]] = OrderedDict()
         self._shapes: dict[int, _Shape] = {}
@@ -126,7 +126,7 @@ class PlanCache:
 
     def wants_template(self, statement: Statement, catalog: CatalogLookup) -> bool:
         """Call it before a worker plans the statement. A text with parameters must miss twice, because its literals
-        seldom change."""
+        seldom change. So must every text in a short-lived cache."""
         split = _split(statement)
         if split is None or self.get(key_of(statement), catalog) is not None:
             return False
@@ -134,7 +134,8 @@ class PlanCache:
         if self.get(_template_key(statement, split, shape.literals), catalog) is not None:
             return False
         shape.misses += 1
-        return (1 if statement.params else 0) < shape.misses <= TEMPLATE_ATTEMPTS or shape.misses % TEMPLATE_RETRY == 0
+        ignored = 1 if statement.params or self._is_short_lived else 0
+        return ignored < shape.misses <= TEMPLATE_ATTEMPTS or shape.misses % TEMPLATE_RETRY == 0
 
     def put_template(self, statement: Statement, binder: Binder, size: int) -> None:
         assert binder.plan.template is not None, "the plan is a template"

@@ -26,7 +26,7 @@ class PrivateCatalog:
 
     def __init__(self, committed: Catalog) -> None:
         self.layer = NO_LAYER
-        self.plans = PlanCache(CACHED_PLANS, CACHED_BYTES)
+        self.plans = PlanCache(CACHED_PLANS, CACHED_BYTES, is_short_lived=True)
         self._committed = committed
         self._changed: dict[int, TableDef | None] = {}  # None stands for a committed entry that is dropped
         self._named: dict[str, TableDef] = {}

@@ -532,8 +532,8 @@ class StatementRunner:
     """A shard's leader evaluates a transaction's statements once it holds their planned locks.
 
     Statements that use full keys or one key prefix are tried on the event loop, for a few milliseconds at most. So are
-    an interactive transaction's scans of small tables.
-    A worker process evaluates all others, so heartbeats and other transactions continue meanwhile.
+    an interactive transaction's scans of small tables. A worker process evaluates all others, so heartbeats and other
+    transactions continue meanwhile.
 
     *Invariants*: the planned locks keep a statement's rows unchanged during its evaluation. (SKIP LOCKED is the
     exception; see row_locks.py.) Ending a transaction stops its worker and discards the answer
