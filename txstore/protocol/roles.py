@@ -62,7 +62,8 @@ class Privileges(msgspec.Struct, array_like=True, frozen=True):
 
     @property
     def grants(self) -> list[Grant]:
-        return [*(self.acl or ()), *[grant for each in (*self.columns, *self.defaults) for grant in each[-1]]]
+        acls = [self.acl or (), *[acl for _, acl in self.columns], *[acl for _, _, acl in self.defaults]]
+        return [grant for acl in acls for grant in acl]
 
 
 NO_GRANTS = Privileges()

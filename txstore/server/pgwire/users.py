@@ -85,7 +85,6 @@ def look_up(known: Account | None = None, **condition: object) -> Account | None
     Raises Unavailable."""
     if "username" in condition:  # a log-in may come right after a change on another host
         follower.catch_up()
-        follower.wait_for_start()
     replica.require_current_users()
     user = DjangoUser.objects.filter(is_active=True, **condition).select_related("sqlpassword").first()
     if user is None:

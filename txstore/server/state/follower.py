@@ -27,7 +27,6 @@ changed = Signal()
 """Is sent with each model whose rows any process on any host has changed."""
 
 _lock = threading.Lock()
-_first_round = threading.Event()
 _current_at = 0.0  # the replica has all that was committed before this time of the monotonic clock
 _announced: remote.Head = {}
 
@@ -49,14 +48,7 @@ def _run() -> None:
             connection.close()
         except Exception:
             logger.exception("the replica of users and rules cannot be updated")
-        _first_round.set()
         time.sleep(POLL_INTERVAL_S)
-
-
-def wait_for_start() -> None:
-    """Gives a new server a moment to tell the nodes the roles. Until then, they take every user for `postgres`."""
-    if not remote.is_silent and not _first_round.wait(remote.TIMEOUT_S):
-        _first_round.set()
 
 
 def is_filled() -> bool:
@@ -71,6 +63,8 @@ def catch_up() -> None:
             _refresh(remote.TIMEOUT_S)
         elif not remote.is_silent:
             _refresh(remote.QUICK_TIMEOUT_S)
+        if connection.is_replica and not (remote.is_silent or roles.has_failed or connection.in_atomic_block):
+            roles.publish()  # after a restore or an upgrade, the nodes may not know the caller yet
 
 
 def change(function: Callable[[], T]) -> T:

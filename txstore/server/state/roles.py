@@ -5,6 +5,7 @@ Whoever changes the users sends that copy at once. If that fails, the first serv
 *Invariant*: a copy replaces only the version that was read before the users were. So it cannot undo a later change.
 """
 
+import threading
 from collections import defaultdict
 from functools import lru_cache
 
@@ -12,7 +13,7 @@ from django.contrib.auth.models import Group, User
 from django.db import connection
 from msgspec.structs import replace
 
-from txstore.errors import Conflict
+from txstore.errors import Conflict, StoreError, Unavailable
 from txstore.protocol import roles
 from txstore.protocol.roles import ADMIN, BUILT_IN, FIRST_GROUP, FIRST_USER, READ_ALL, Role
 from txstore.server import store
@@ -22,6 +23,8 @@ from txstore.server.state import remote, replica
 NAME_BYTES = 63
 ATTEMPTS = 5
 
+has_failed = False  # the last `publish` has, so log-ins do not wait for another one
+_lock = threading.Lock()
 _published: tuple[str, ...] = ()  # the versions of the tables from which the nodes' copy is known to come
 
 
@@ -84,6 +87,22 @@ def _holders(permission: str) -> set[int]:
 
 def publish() -> None:
     """Returns once the nodes have the roles of this replica, or newer ones. Raises StoreError."""
+    global has_failed
+    if _versions() == _published:
+        return
+    if not _lock.acquire(timeout=remote.TIMEOUT_S):
+        raise Unavailable("an earlier change of the users has not reached the nodes yet")
+    try:
+        _publish()
+        has_failed = False
+    except StoreError:
+        has_failed = True
+        raise
+    finally:
+        _lock.release()
+
+
+def _publish() -> None:
     global _published
     for _ in range(ATTEMPTS):
         if _versions() == _published:
