@@ -28,7 +28,7 @@ from nodes.sql import routines, text, tree
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.constraints import is_deferred, sides_of
 from nodes.sql.gather.indexes import detail_of
-from nodes.sql.gather.nested import NestedPlanner
+from nodes.sql.gather.nested import Executions, NestedPlanner
 from nodes.sql.gather.planner import INSERT, SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
@@ -285,8 +285,8 @@ class _Dependencies:
         planner.add_writes([statement for statement, _ in statements])
         if not self._database.is_admin:
             self._refuse_caught_denials([statement for statement, _ in statements])
-        for statement, is_exact in statements:
-            planner.add_scans(statement, is_exact and not discovery.reads_whole_tables)
+        for statement, executions in statements:
+            planner.add_scans(statement, None if discovery.reads_whole_tables else executions)
         planner.finish()
         self._add_sequences(locked_ids)
         assumed = _assumptions(self._plan, discovery)
@@ -300,16 +300,16 @@ class _Dependencies:
         outcome.writes_at_once, discovery.known = any(writes[:1]), planner.known
         self._add_entries()
 
-    def _statements(self) -> list[tuple[Node, bool]]:
+    def _statements(self) -> list[tuple[Node, Executions]]:
         """Nothing is read or locked for a statement that PostgreSQL has planned, and then denied."""
         database, error, plans = self._database, self._outcome.found.error, list(self._recorder.plans.items())
         for printed in self._recorder.physical:
             refuse_physical(database, tree.parse(printed, is_wrapped=False))
-        if plans and error is not None and error.sqlstate == "42501":
+        if error is not None and error.sqlstate == "42501" and self._recorder.is_last_plan_new:
             used = filter(None, map(database.entry_of, relations_in(plans[-1][0])))
             if error.message in [f"permission denied for {each.kind} {each.short_name}" for each in used]:
                 plans.pop()
-        return [(tree.parse(printed, is_wrapped=False), is_exact) for printed, is_exact in plans]
+        return [(tree.parse(printed, is_wrapped=False), executions) for printed, executions in plans]
 
     def _refuse_caught_denials(self, statements: list[Node]) -> None:
         """No report tells whether a handler has caught a denial. So one of the roles as which the code may have run

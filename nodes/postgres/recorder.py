@@ -17,12 +17,14 @@ from txstore.errors import NotSupported, truncate_message
 from txstore.protocol.lexer import split_statements
 
 MAX_EXACT_BYTES = 16 << 20  # of plans; later ones only tell their tables
+EXECUTION_BYTES = 700  # so about 20,000 executions are examined
 MAX_BYTES = 64 << 20
 MAX_VERSIONS, MAX_VERSION_BYTES = 20_000, 16 << 20
 MAX_NOTICE_BYTES = 256 << 10
 
 _VERSION, _STATEMENT, _EVENT = "TX002", "TX003", "TX004"  # see setup/40-routines.sql
-_VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]|:(?:location|stmt_len) \d+")
+_VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
+_ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
 _FUNCTION = re.compile(r" :funcid (\d+) ")
 _NO_SCHEMA_CHANGE = re.compile(
@@ -32,18 +34,19 @@ NEXTVAL, SETVAL = {"1574"}, {"1576", "1765"}  # the ids of these functions
 
 
 class Recorder(Sandbox):
-    """Lets code use tables. `plans` says for each plan whether its conditions are exact. `versions` has the rows
-    that were written to each table, or is None if they were too many. `physical` has queries with system columns."""
+    """Lets code use tables. `plans` maps each plan without its constants to those of its executions, or to None if it
+    needs whole tables. `versions` has the rows that were written to each table, or is None if they were too many.
+    `physical` has the queries with system columns."""
 
     def __init__(self) -> None:
-        self.plans: dict[str, bool] = {}
+        self.plans: dict[str, dict[tuple[str, ...], None] | None] = {}
+        self.is_last_plan_new = False
         self.functions: set[str] = set()
         self.physical: set[str] = set()
         self.versions: list[tuple[str, str]] | None = []
         self.notices: list[dict[str, str]] = []
         self.changes_schema = False
         self._is_exact = True
-        self._shapes: set[str] = set()
         self._bytes = self._version_bytes = self._notice_bytes = 0
 
     def on_tree(self, title: str, tree: str, stack: str) -> str:
@@ -57,14 +60,15 @@ class Recorder(Sandbox):
         self.functions.update(_FUNCTION.findall(tree), NEXTVAL if "{NEXTVALUEEXPR " in tree else ())
         if not relations_in(tree):
             return
-        is_exact = self._is_exact and self._bytes < MAX_EXACT_BYTES and _SCAN.search(tree) is not None
-        if not is_exact:
-            if (shape := _VALUE.sub("", tree)) in self._shapes:
-                return
-            self._shapes.add(shape)
-            tree = shape
-        self._bytes += 0 if tree in self.plans else len(tree)
-        self.plans[tree] = is_exact
+        shape = _ESTIMATE.sub("", _VALUE.sub(":constvalue 1 [ 0 ]", tree))
+        self.is_last_plan_new = shape not in self.plans
+        self._bytes += len(shape) if self.is_last_plan_new else 0
+        executions = self.plans.setdefault(shape, {})
+        if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not _SCAN.search(shape):
+            self.plans[shape] = None
+        elif executions is not None and (values := tuple(_VALUE.findall(tree))) not in executions:
+            executions[values] = None
+            self._bytes += EXECUTION_BYTES + sum(map(len, values))
 
     def _on_query(self, tree: str, stack: str) -> str:
         if (" :varattno -" in tree or "{TABLESAMPLECLAUSE " in tree) and tree not in self.physical:

@@ -10,7 +10,7 @@ import re
 import struct
 import uuid
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -67,6 +67,17 @@ def _datum(token: str) -> bytes:
     for piece in _BYTES.finditer(token, token.index("[") + 2):
         numbers.fromlist(msgspec.json.decode(f"[{piece[1]}]".replace(" ", ",").replace("\n", ",")))
     return numbers.tobytes()[::2]
+
+
+def constants(tree: Node) -> list[Node]:
+    """Returns the constants that are not NULL, in the order of the text."""
+    return [node for node in walk(tree) if "datum" in node][::-1]
+
+
+def bind(nodes: list[Node], printed: Sequence[str]) -> None:
+    """Gives constants other values, which is much faster than parsing their tree again."""
+    for node, value in zip(nodes, printed, strict=True):
+        node["datum"] = _datum(value)
 
 
 def walk(tree: Any) -> Iterator[Node]:

@@ -43,6 +43,11 @@ INSERT INTO shop.customers (email, mood, notes)
     SELECT n || E'\\t\\\\@example.com', 'fine', jsonb_build_object('n', n) FROM generate_series(1, 50) AS n;
 INSERT INTO shop.orders (customer, tags, picture, price, at)
     SELECT 1 + n % 50, ARRAY['a b', NULL], '\\x00ff', n / 7.0, '2020-01-02' FROM generate_series(1, 500) AS n;
+CREATE AGGREGATE shop.joined(text) (SFUNC = textcat, STYPE = text);
+CREATE FUNCTION shop.sold() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM shop.orders';
+CREATE FUNCTION shop.stamp() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.at := CURRENT_TIMESTAMP; RETURN NEW; END';
+COMMENT ON FUNCTION shop.stamp IS 'keeps its keyword';
+CREATE TRIGGER stamp BEFORE INSERT ON shop.orders FOR EACH ROW EXECUTE FUNCTION shop.stamp();
 CREATE MATERIALIZED VIEW shop.kept AS TABLE shop.totals;
 CREATE UNIQUE INDEX ON shop.kept (customer);
 ALTER TABLE shop.orders ADD CHECK (price > 1) NOT VALID, ADD FOREIGN KEY (id) REFERENCES shop.customers NOT VALID;

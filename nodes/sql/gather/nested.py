@@ -9,7 +9,7 @@ scans.py has the rules for one statement. But a statement also sees what earlier
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -33,6 +33,8 @@ MAX_SCANS = 400  # the tables of further ones are read whole
 MAX_FIRST_ROWS = 1_000
 _TIMES = {"1082", "1114", "1184"}  # the ids of the types whose functions may depend on settings
 _UPSERT = "2"  # PostgreSQL's OnConflictAction
+
+Executions = Iterable[Sequence[str]] | None  # the printed constants of each, if they are known
 
 
 class NestedPlanner(GatherPlanner):
@@ -73,14 +75,19 @@ class NestedPlanner(GatherPlanner):
             self.sampled[entry.name] = without_ddl(entry)
         return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
 
-    def add_scans(self, statement: Node, is_exact: bool) -> None:
-        nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
-        if not is_exact or len(self.plan.scans) > MAX_SCANS:
+    def add_scans(self, statement: Node, executions: Executions) -> None:
+        nodes, constants = list(tree.walk([statement["planTree"], statement["subplans"]])), tree.constants(statement)
+        is_plain = executions is not None and False not in [self._normalize(node) for node in nodes]
+        for values in executions or ():
+            if len(self.plan.scans) <= MAX_SCANS:
+                tree.bind(constants, values)
+                self._add_execution(statement, nodes, is_plain)
+        if executions is None or len(self.plan.scans) > MAX_SCANS:
             for node in [each for each in nodes if each.get("scanrelid", "0") != "0"]:
                 if found := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
                     self.add_table(found[0], bool(statement["rowMarks"]))
-            return
-        is_plain = False not in [self._normalize(node) for node in nodes]
+
+    def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool) -> None:
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
         scans = collector.scans

@@ -67,6 +67,12 @@ SCHEMA = [
         (1, 'fine', 'null', 1.50, '\x00ff', 'NaN', '{"a b",NULL}'), (2, NULL, NULL, 'NaN', '', 0.1, '[0:0]={x}')""",
     "INSERT INTO people VALUES ('a', 'z', NULL, 1), ('z', NULL, E'é\\n\\r\\u2028', NULL)",
     "INSERT INTO log VALUES (NULL, 'infinity'), ('twice', NULL), ('twice', NULL)",
+    "CREATE FUNCTION shop.inner_key(text) RETURNS text IMMUTABLE BEGIN ATOMIC SELECT 1; SELECT upper($1); END",
+    "CREATE FUNCTION key_of(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT shop.inner_key($1)'",
+    "CREATE FUNCTION lines() RETURNS bigint LANGUAGE sql AS 'SELECT count(*) FROM log'",
+    "CREATE INDEX ON log (key_of(line))",
+    "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'fired'; END $$",
+    "CREATE TRIGGER refuse BEFORE INSERT ON nothing FOR EACH ROW EXECUTE FUNCTION refuse()",
     "SELECT nextval('falling'), nextval('falling')",
 ]
 TABLES = ("accounts", 'shop."Order\'s"', "people", "log", "empty", "deep", "nothing", "bosses")
