@@ -11,6 +11,7 @@ from nodes.storage.sqlite.connection import RESULT_ROWS
 from tests.sql.differential import REFUSED
 from tests.support.embedded_postgres import Schema
 from tests.support.tiers import sampled
+from txstore.protocol.lexer import split_statements
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference/sql.md").read_text(encoding="utf-8")
 BLOCKS = re.findall(r"^```sql\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
@@ -20,7 +21,7 @@ TABLE = "CREATE TABLE t (a INT, b INT, PRIMARY KEY (a, b)) SHARD BY (b)"
 
 
 def test_the_examples_run(store):
-    statements = [sql for text in BLOCKS for sql in re.split(r"(?<=;)\n", text) if sql.strip()]
+    statements = [text[each[0].start : each[-1].end] for text in BLOCKS for each in split_statements(text)]
     assert statements
     for sql in statements:
         store.execute(sql)

@@ -80,14 +80,14 @@ CREATE PROCEDURE pg_catalog.txstore_unmute() SECURITY DEFINER LANGUAGE plpgsql
 END $$;
 
 -- The next three functions report to recorder.py. This one gets each row that a statement tries to write.
-CREATE FUNCTION pg_catalog.txstore_version(target int, fields record) RETURNS bool LANGUAGE plpgsql
+CREATE FUNCTION pg_catalog.txstore_version(target int, fields record) RETURNS bool STABLE LANGUAGE plpgsql
     SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX002' USING MESSAGE = fields, DETAIL = target;
     RETURN true;
 END $$;
 
 -- Gets each statement of a DO block before it runs. An exception undoes the count, but not the report.
-CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STRICT SECURITY DEFINER LANGUAGE plpgsql
+CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STABLE STRICT SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE number int := txstore_real_current_setting('txstore.recorded'); BEGIN
     RAISE LOG SQLSTATE 'TX003' USING MESSAGE = statement, DETAIL = number;
@@ -95,7 +95,7 @@ DECLARE number int := txstore_real_current_setting('txstore.recorded'); BEGIN
     RETURN statement;
 END $$;
 
-CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX004' USING MESSAGE = to_json(ARRAY[
         (SELECT oid::text FROM pg_trigger WHERE tgrelid = TG_RELID AND tgname = TG_NAME), current_user::text, OLD::text, NEW::text]);
     RETURN NULL;

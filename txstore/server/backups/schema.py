@@ -1,12 +1,13 @@
 """Selects the definitions that a backup or a restore needs, and turns them into the requests that create them."""
 
+import re
 from collections.abc import Iterable
 from graphlib import TopologicalSorter
 
 from psycopg.sql import Identifier
 
 from txstore.protocol import temporary
-from txstore.protocol.lexer import split_statements
+from txstore.protocol.lexer import split_statements, tokenize
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.roles import NO_GRANTS, SET_PRIVILEGES, system_statement
 from txstore.protocol.versions import DefinitionVersion
@@ -15,7 +16,7 @@ from txstore.server.backups.archive import BackupError
 
 RESERVED_PREFIX, STAGED_PREFIX = "txstore_", "#"
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
-TRIGGER = "trigger"
+FUNCTION, TRIGGER = "function", "trigger"
 PUBLIC_SCHEMA = "public."
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
 _INTERNAL_TABLES = (
@@ -66,11 +67,25 @@ def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
     """Returns a table with its parts, and all that these need. Raises BackupError."""
     if not any(each.name == name and each.kind == TABLE and not is_system(each) for each in definitions):
         raise BackupError(f"there was no table {name} at that time: give the name that it had then, without quotes")
-    needed = {name}
-    for each in reversed(_in_dependency_order(definitions)):
-        if each.name in needed or is_part(each, name):
-            needed |= {each.name, *each.needs}
+    by_name, needed = {each.name: each for each in definitions}, set[str]()
+    pending = [each for each in definitions if each.name == name or is_part(each, name)]
+    while pending:
+        if (each := pending.pop()).name not in needed:
+            needed.add(each.name)
+            pending += [by_name[other] for other in each.needs if other in by_name] + _called_by(each, definitions)
     return [each for each in definitions if each.name in needed]
+
+
+def _called_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[SchemaObject]:
+    """Returns the functions whose names are in the body of another one. PostgreSQL does not record these."""
+    if caller.kind != FUNCTION:
+        return []
+    names = {each.name: re.escape(tokenize(each.sql_name)[2].text) for each in definitions if each.kind == FUNCTION}
+    return [
+        each
+        for each in definitions
+        if each.name in names and re.search(rf'(?<!\w){names[each.name]}"?\s*\(', caller.script, re.I)
+    ]
 
 
 def catalog_after(

@@ -138,6 +138,7 @@ class Result(Struct):  # txstore/protocol/json_values.py produces it, because no
     columns: list[str]
     rows: list[list[Annotated[Any, doc(f"{fields.VALUES} A registered database may return any JSON.")]]]
     row_count: Count
+    notices: Annotated[list[dict[str, str]], doc("The messages of RAISE, if there are any.")] = []
 
 
 class Reply(Struct):
