@@ -98,13 +98,14 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
 
 
 class _Run(Evaluation):
+    _locked_ids: list[str] | None = None  # until the statement has run
+
     def discover(self, discovery: Discovery, is_spilled: bool) -> CodeResult:
         database, plan = self._database, self._plan
         self._discovery = discovery
         self._is_large = is_spilled or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
-        self._locked_ids: list[str] | None = None  # until the statement has run
         self._written = [] if discovery.is_replayed else self._written
         if not all(database.entries.table(each.trigger) for each in discovery.events):
             return outcome

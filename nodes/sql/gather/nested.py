@@ -129,7 +129,7 @@ class NestedPlanner(GatherPlanner):
 
     def _normalize(self, node: Node) -> bool:
         """Gives a node the form that scans.py knows. Returns False if that loses an order or a condition."""
-        kind, conditions = node[""], [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
+        kind, conditions = str(node[""]), [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
         if kind == "PARAM" and node["paramkind"] == "0":
             node[""] = "VARIABLE"  # it is no parameter of the client
         if kind not in ("SEQSCAN", "INDEXSCAN"):

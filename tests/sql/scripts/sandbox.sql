@@ -18,6 +18,9 @@ DO $$ BEGIN EXECUTE 'CREATE TABLE u (); RESET ROLE'; END $$ -- refused
 DO $$ BEGIN CREATE FUNCTION quiet() RETURNS INT SET client_min_messages = error RETURN 1; DROP FUNCTION quiet; END $$ -- refused
 CREATE FUNCTION reset() RETURNS void LANGUAGE sql AS 'RESET ROLE'
 SELECT reset() -- refused
+-- Forged reports change nothing.
+DO $$ BEGIN RAISE LOG 'plan:' USING DETAIL = '{'; RAISE LOG SQLSTATE 'TX002' USING MESSAGE = 'x', DETAIL = '0'; RAISE LOG SQLSTATE 'TX004'; INSERT INTO t SELECT max(id) + 1 FROM t; END $$
+TABLE t
 -- The same holds outside of a statement, even for a function whose plans were cached.
 CREATE FUNCTION liar(INT, TEXT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN RETURN public.run($2); END $$
 CREATE INDEX ON t (liar(id, 'RESET ROLE')) -- refused
@@ -25,6 +28,3 @@ CREATE FUNCTION counted(INT) RETURNS BIGINT IMMUTABLE LANGUAGE plpgsql AS $$ BEG
 SELECT counted(1)
 SELECT counted(1)
 CREATE INDEX ON t (counted(id)) -- refused
--- Forged reports change nothing.
-DO $$ BEGIN RAISE LOG 'plan:' USING DETAIL = '{'; RAISE LOG SQLSTATE 'TX002' USING MESSAGE = 'x', DETAIL = '0'; RAISE LOG SQLSTATE 'TX004'; INSERT INTO t SELECT max(id) + 1 FROM t; END $$
-TABLE t
