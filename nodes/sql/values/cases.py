@@ -55,7 +55,7 @@ FF41>FF21+26 10428>10400+40 104D8>104B0+36 10597>10570+11 105A3>1057C+15 105B3>1
 
 @cache
 def _mapping(runs: str) -> dict[int, int]:
-    found = {}
+    found: dict[int, int] = {}
     for source, target, sign, count in re.findall(r"(\w+)>(\w+)([+*]?)(\d*)", runs):
         step = 2 if sign == "*" else 1
         found |= {int(source, 16) + step * at: int(target, 16) + step * at for at in range(int(count or 1))}
