@@ -364,7 +364,9 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
         for feature in _unsupported(each):
             if feature not in _unsupported(accepted.get(id)):
                 raise NotSupported(feature)
-        if any(_NAMES_OBJECTS.search(sql) for sql in (each.script, *(part.sql for part in each.columns + each.checks))):
+        # A body in quotes looks its names up when it runs.
+        script = each.script.partition("\nAS $")[0] if each.kind in schema.ROUTINES else each.script
+        if any(_NAMES_OBJECTS.search(sql) for sql in (script, *(part.sql for part in each.columns + each.checks))):
             raise NotSupported("a constant array of objects, such as '{a}'::regclass[]: write ARRAY['a'::regclass]")
         if (
             each.kind in (schema.TABLE, schema.TYPE, schema.DOMAIN)

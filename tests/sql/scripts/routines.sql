@@ -66,3 +66,6 @@ INSERT INTO w VALUES (2, 'cats') RETURNING *
 SELECT id FROM w WHERE char_length(s) = 77
 TABLE p
 TABLE c
+CREATE FUNCTION is_whole(t regtype) RETURNS bool LANGUAGE sql AS $$ SELECT t = ANY('{int,int8}'::regtype[]) $$
+SELECT is_whole('int8'), is_whole('text')
+CREATE FUNCTION is_small(t regtype) RETURNS bool RETURN t = ANY('{int2}'::regtype[]) -- refused
