@@ -46,7 +46,7 @@ for id in (1, 2):
         distributed_atomic(using=["default", "billing"])(on_both)(f"INSERT INTO moves VALUES ({id})")
     except django.db.IntegrityError:
         print("refused", id)
-call_command("settle_prepared", verbosity=0)
+call_command("settle_prepared")
 print([each.fetchall() for each in on_both("TABLE moves ORDER BY 1")], get_cluster().query("SELECT 1")[:])
 """
 
@@ -102,4 +102,8 @@ def test_django_6_works_without_the_library_and_with_it(server, connection, newe
     with postgres.server("max_prepared_transactions=8", "shared_buffers=16MB") as billing:
         arguments = (database, billing, server.cluster.endpoints(), secret)
         output = run(server, database, python, "-W", "error", "-c", PROGRAM, *arguments, cwd=tmp_path)
-    assert output.splitlines()[1:] == ["refused 1", "[[(1,), (2,)], [(2,)]] [[1]]"]
+    assert output.splitlines()[1:] == [
+        "refused 1",
+        "billing: 0 committed, 0 rolled back",
+        "[[(1,), (2,)], [(2,)]] [[1]]",
+    ]
