@@ -318,6 +318,7 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         stmt, is_temporary = placed(database, creation)
         if is_temporary:
             database.connection.run(f"CALL txstore_create_temp_schema({quote_literal(database.context.temp_schema)})")
+        _refuse_disabled_keys(database.entries, stmt.sql)
         grants.prepare(database, stmt.sql)
         enter(database, times)
         if creation.is_concurrent:
@@ -333,6 +334,14 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         error.info.statement = number
         raise
     return stmt
+
+
+def _refuse_disabled_keys(entries: Catalog, ddl: str) -> None:
+    """The store checks foreign keys without PostgreSQL's triggers, so it would go on doing that."""
+    words = [token.text for token in tokenize(ddl)] if "disable" in ddl.lower() else []
+    disables_all = any(words[at : at + 3] == ["disable", "trigger", "all"] for at in range(len(words)))
+    if disables_all and any(map(entries.foreign_keys, entries.mentioned(text.identifiers_in(ddl)))):
+        raise NotSupported("DISABLE TRIGGER ALL on a table with foreign keys: use DISABLE TRIGGER USER")
 
 
 def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) -> dict[str, PgObject]:
