@@ -34,14 +34,18 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import GatherPlan, Scan, TriggerEvent
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import DEFERRABLE, DEFERRED, ROUTINES, SEQUENCE, TRIGGER, VIEW, TableDef
+from nodes.sql.schema import DEFERRABLE, DEFERRED, IMMEDIATE, ROUTINES, SEQUENCE, TRIGGER, VIEW, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.effects import SET, SET_LOCAL
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 _SELECT = "2"  # PostgreSQL's AclMode
+_COMPUTES_NAME = re.compile(
+    r"\b(?:nextval|setval|currval|set_config)\s*\(\s*+(?!'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
+)
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')
 
 
@@ -125,17 +129,27 @@ class _Run(Evaluation):
     # -- before the statement
 
     def _load(self, entries: list[TableDef]) -> None:
-        """Dynamic SQL and queries of the catalogs may need any entry."""
+        """One routine's search path also holds for those that it calls. Computed names and queries of the catalogs
+        may need any entry."""
         database, known = self._database, self._database.entries
         names = {*self._discovery.exact_keys, *[each.trigger for each in self._discovery.events]}
         own = [known.by_name[each] for each in {*names, *[name for name, _, _ in self._work.gathered.entries]}]
-        reached = database.with_named([*own, *known.mentioned(text.identifiers_in(self._plan.sql))])
-        self._code = [each for each in reached if each.kind in ROUTINES]
-        words = set[str]().union(*[routines.names_in(each.script) for each in self._code])
+        in_text, words = text.identifiers_in(self._plan.sql), set[str]()
+        while True:
+            reached = database.with_named([*own, *known.mentioned(in_text | words)])
+            self._code = [each for each in reached if each.kind in ROUTINES]
+            before, words = words, set[str]().union(*[routines.names_in(each.script) for each in self._code])
+            if words == before:
+                break
         is_open = self._discovery.is_block or "execute" in words or database.reads_catalogs(words, reached)
+        is_open = is_open or any(map(_COMPUTES_NAME.search, [self._plan.sql, *[each.script for each in self._code]]))
         database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if is_open else ())])
         self._ids = {each.name: id for id, each in database.objects().items()}
         self._deferred, self._immediate = self._constraint_triggers()
+        for index in [each for at in self._plan.written for each in self._plan.tables[at].indexes if not each.job_id]:
+            timing = detail_of(index).timing
+            if timing != IMMEDIATE and not is_deferred(self._discovery.modes, index.name, timing):
+                self._immediate.append(self._ids[index.name])
 
     def _constraint_triggers(self) -> tuple[list[str], list[str]]:
         """Returns the ids of the deferrable triggers that are deferred now, and those of the others."""
@@ -155,9 +169,9 @@ class _Run(Evaluation):
         for at in () if self._discovery.has_run_ddl else self._plan.written:
             report = f"txstore_version({at}, ROW({', '.join(_reported_items(self._plan, at))}))"
             check = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
-            script.append(
-                f'ALTER TABLE {self._plan.tables[at].table.sql_name} ADD CONSTRAINT "~" CHECK ({check}) NOT VALID'
-            )
+            table = self._plan.tables[at].table
+            statement = f'ALTER TABLE {table.sql_name} ADD CONSTRAINT "~" CHECK ({check}) NOT VALID'
+            script.append(loader.as_table(table, statement))
         return "; ".join(script)
 
     def _session_sql(self) -> str:
@@ -181,7 +195,13 @@ class _Run(Evaluation):
 
     def _execute(self, before: list[Result]) -> GatherResult:
         self._before = before
-        return super()._execute(before)
+        found = super()._execute(before)
+        for each in found.effects if self._outcome.replay else ():  # the replay has only one value of each setting
+            if each.kind in (SET, SET_LOCAL) and not each.name.endswith(("_timeout", "client_min_messages")):
+                raise NotSupported(
+                    f"set_config of {each.name} in a DO block that changes the schema: use SET before it"
+                )
+        return found
 
     def _result(self, sql: str) -> GatherResult:
         connection, discovery = self._database.connection, self._discovery
@@ -229,6 +249,11 @@ class _Run(Evaluation):
             if candidates:
                 self._discovery.peeked[at] = scan, [rows.pack(list(candidates.values()))]
 
+    def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
+        for each in () if self._work.gathered.is_restore else self._written:
+            loader.refuse_unstable(self._database, each.table)
+        super()._add_changes(found, before)
+
     def _aside(self, script: str) -> list[list[str]]:
         """Runs our own query between `enter` and `leave`."""
         database, times = self._database, self._plan.times
@@ -273,6 +298,7 @@ class _Dependencies:
         code: list[TableDef],
     ) -> None:
         self._database, self._work, self._recorder, self._outcome = database, work, recorder, outcome
+        code = [*code, *filter(None, map(database.entry_of, sorted(recorder.functions)))]  # dynamic SQL calls others
         self._plan, self._discovery, self._code = outcome.plan, outcome.discovery, code
         self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database)
         scripts = [self._plan.sql, *[each.script for each in code]]

@@ -47,6 +47,7 @@ from nodes.sql.schema import (
     VIEW,
     TableDef,
 )
+from nodes.sql.text import identifiers_in
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 from txstore.protocol import temporary
@@ -168,7 +169,14 @@ class EmbeddedDatabase:
             self._objects = {id: it for id, it in self._objects.items() if it.name not in gone and it.table not in gone}
         for name in names:
             del self._dead_rows[self._loaded.pop(name).sql_name]
-        return not any(each.kind in (*self._renumbered, EXTENSION) for each in drops)
+        return not any(each.kind in (*self._renumbered, EXTENSION) for each in drops) and not self._may_declare(drops)
+
+    def _may_declare(self, dropped: list[LoadedEntry]) -> bool:
+        """Returns whether a routine may have variables with types of these relations, such as `t.a%TYPE`. PL/pgSQL
+        looks them up only once in a session."""
+        names = identifiers_in(" ".join([it.sql_name for it in dropped if it.kind in (TABLE, VIEW, _MATERIALIZED)]))
+        code = (self.entries.by_name[name] for name, each in self._loaded.items() if each.kind in ROUTINES)
+        return bool(names) and any(names & routines.names_in(each.script) for each in code)
 
     def _stale_names(self) -> set[str]:
         """Digests only what has changed since the last call, because a migration calls it for each statement."""

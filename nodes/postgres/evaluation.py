@@ -351,7 +351,7 @@ class Evaluation:
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
         script += ["CALL txstore_show_temporary()"] if plan.reads_catalogs and not plan.sequences else []
-        if plan.context.temp_schema and self._database.entries.has_code:
+        if plan.context.temp_schema and plan.runs_code:
             script += [f"CALL txstore_search_temp_schema({quote_literal(plan.context.temp_schema)})"]
         script += [] if plan.tables else [public_schema.hiding_sql(self._database)]
         # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
@@ -474,12 +474,12 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
         if detail.is_unique and not detail.is_lossless:
             old_values, new_values = (
                 {
-                    tuple(entries[at] or ()): [each.row[c] for c in detail.columns]
+                    (tuple(entries[at] or ()), *[each.row[c] for c in detail.columns])
                     for each, entries in zip(*side, strict=True)
                 }
                 for side in ((removed, old), (added, new))
             )
-            same = {entry for entry in same if old_values[entry] == new_values[entry]}
+            same -= {each[0] for each in new_values - old_values}  # code may write a row several times
         found[index.id] = TableDelta(
             index, *([list(each) for each in group if each not in same] for group in (deleted, inserted))
         )

@@ -159,6 +159,12 @@ def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
                 raise NotSupported(f"storing this value of the type {column.type.lower()}: store it as text") from error
 
 
+def refuse_unstable(database: EmbeddedDatabase, table: TableDef) -> None:
+    """Raises NotSupported if loading the table's rows would give a generated column other values."""
+    if database.connection.is_watched and any(each.is_generated for each in table.columns):
+        database.connection.run(f"CALL txstore_refuse_unstable({quote_literal(table.sql_name)})")
+
+
 @contextmanager
 def refusing_virtual_errors(tables: list[TableDef]) -> Iterator[None]:
     """Encloses the reading of new rows. PostgreSQL computes a virtual column only then, so it takes unreadable rows."""

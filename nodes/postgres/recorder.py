@@ -12,7 +12,7 @@ import re
 
 from nodes.postgres.bodies import SCHEMA_CHANGES
 from nodes.postgres.grants import is_on_database
-from nodes.postgres.sandbox import PLANNED, Sandbox, relations_in, user_frames
+from nodes.postgres.sandbox import PLANNED, Sandbox, relations_in, user_frames, utility_of
 from txstore.errors import NotSupported, truncate_message
 from txstore.protocol.lexer import split_statements
 
@@ -52,6 +52,8 @@ class Recorder(Sandbox):
     def on_tree(self, title: str, tree: str, stack: str) -> str:
         if title == PLANNED:
             self._on_plan(tree, stack)
+        elif utility_of(tree) == "CALLSTMT":  # its arguments have no plan
+            self.functions.update(_FUNCTION.findall(tree))
         if self._bytes > MAX_BYTES:
             return "code that runs so many different statements: split its work"
         return super().on_tree(title, tree, stack)

@@ -20,7 +20,7 @@ _SQL_FRAME = re.compile(r'^SQL function "(?!txstore_).{1,63}?" (?:statement|duri
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
 _CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
-_WRITE = re.compile(r" :resultRelation [1-9]")
+_WRITE = re.compile(r" :resultRelation [1-9]| :funcid (1574|1576|1765) ")  # also nextval and setval
 _KEYWORD = re.compile(r"\{SQLVALUEFUNCTION :op ([0-8]|12|13) ")  # the clock, SESSION_USER and CURRENT_CATALOG
 _SETTING = re.compile(r"\{VARIABLESETSTMT :kind \d+ :name (\S+)")
 _HARMLESS_SETTING = re.compile(
@@ -80,7 +80,7 @@ class Sandbox:
         if not relations_in(tree) and not _WRITE.search(tree):
             return ""
         return (
-            "a function that uses tables in an index, a generated column, a schema change or TRUNCATE:"
+            "a function that uses tables or sequences in an index, a generated column, a schema change or TRUNCATE:"
             " add a CHECK as NOT VALID, fill a column with UPDATE, or use DELETE"
         )
 

@@ -81,7 +81,7 @@ class SpilledEvaluation(Evaluation):
         """Always suspends the rules, because building an index afterwards is faster. A table that the transaction has
         truncated needs no WAL, and the rollback deletes its files."""
         plan, tables = self._plan, [each.table for each in self._plan.tables]
-        script = [self._begin_sql(), "SET LOCAL synchronize_seqscans = off"]
+        script = [self._begin_sql(), "SET LOCAL synchronize_seqscans = off", "CALL txstore_mute(NULL, false)"]
         script += [loader.as_table(each, f"TRUNCATE {each.sql_name} CASCADE") for each in tables]
         script.append(loader.suspend_rules_sql(tables))
         skipped = ["'{}'"]

@@ -40,6 +40,12 @@ DO $$ BEGIN DROP TABLE seen; END $$ -- fails
 DO $$ BEGIN DELETE FROM seen; EXCEPTION WHEN OTHERS THEN END $$ -- refused
 RESET ROLE
 SELECT * FROM seen ORDER BY id
+CREATE SCHEMA other; CREATE TABLE other.seen (who TEXT)
+BEGIN; INSERT INTO notes VALUES (3); SET LOCAL search_path = other, public; COMMIT; SELECT count(*) FROM other.seen
+CREATE FUNCTION typed() RETURNS TEXT LANGUAGE plpgsql AS 'DECLARE v notes.n%TYPE := 1.5; BEGIN RETURN v; END'
+SELECT typed()
+ALTER TABLE notes ALTER n TYPE NUMERIC
+B SELECT typed()
 DROP TABLE notes
 DROP ROLE visitor
 """

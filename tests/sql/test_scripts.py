@@ -21,6 +21,7 @@ LONG_SCRIPTS = (
     "deferred_triggers",
     "sandbox",
     "routine_definitions",
+    "routine_surroundings",
     "inline",
     "names",
     "extensions",

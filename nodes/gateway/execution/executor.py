@@ -55,7 +55,7 @@ class Executor:
             catalog_ts,
         )
         self._search = _LOCK_RANGES
-        self._session = ""  # that of the running statements, which deferred triggers see too
+        self._running: Statement | None = None  # deferred triggers see its session
         self.may_replay = False
         self.replay: list[str] = []  # see blocks.py
 
@@ -141,8 +141,12 @@ class Executor:
                 last = due.statement
                 plan = GatherPlan("", [], times=last.plan.times, context=last.plan.context, runs_code=True)
                 gathered = GatherStatement(
-                    plan, last.values[-1:], [], session=self._session or last.session, statement_us=last.statement_us
+                    plan, last.values[-1:], [], session=last.session, statement_us=last.statement_us
                 )
+                if (running := self._running) is not None and running.session:
+                    gathered.session, plan.times = running.session, running.times
+                    path, temp_schema = running.context.search_path, running.context.temp_schema
+                    plan.context = msgspec.structs.replace(plan.context, search_path=path, temp_schema=temp_schema)
                 reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
                 parent = GatherExecutor(
                     self._gateway, reads, 0, BoundStatement(CALL, {}, MergePlan(), (), -1), gathered, 0
@@ -174,7 +178,7 @@ class Executor:
         assert isinstance(access, LockingAccess), "only steps can be undone"
         access.session.lock_timeout_ms = statements[0].lock_timeout_ms
         access.note_context(statements[0].context)
-        self._session = statements[0].session
+        self._running = statements[0]
         work = partial(self._plan_and_run, access, statements, now_us, on_planned, bounds)
         try:
             if statements[0].fires_triggers:

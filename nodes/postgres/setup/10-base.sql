@@ -411,7 +411,11 @@ CREATE PROCEDURE pg_catalog.txstore_shrink(target regclass) LANGUAGE plpgsql AS 
     FOR each IN SELECT target WHERE target IS NOT NULL
         UNION ALL SELECT oid FROM pg_class WHERE target IS NULL AND oid >= 16384 AND relkind = 'r'
     LOOP
-        IF txstore_real_pg_total_relation_size(each) > 8 << 20 THEN EXECUTE format('TRUNCATE %s CASCADE', each); END IF;
+        IF txstore_real_pg_total_relation_size(each) > 8 << 20 THEN
+            CALL txstore_mute(NULL, false);
+            EXECUTE format('TRUNCATE %s CASCADE', each);
+            CALL txstore_unmute();
+        END IF;
     END LOOP;
 END $$;
 

@@ -118,6 +118,21 @@ DECLARE id oid; is_written bool; roles oid[] := caller || ARRAY(SELECT oid FROM 
     RETURN NULL;
 END $$;
 
+-- Loading a row computes its generated columns again, without a session. A function may only claim to be IMMUTABLE.
+CREATE PROCEDURE pg_catalog.txstore_refuse_unstable(target regclass) LANGUAGE plpgsql
+    SET txstore.session = '' SET txstore.now = '' AS $$ DECLARE each record; differs bool; BEGIN
+    FOR each IN SELECT attname, pg_get_expr(adbin, adrelid) AS sql, format_type(atttypid, atttypmod) AS type
+        FROM pg_attribute JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) WHERE attrelid = target AND attgenerated = 's'
+    LOOP
+        EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE %I::text COLLATE "C" IS DISTINCT FROM (%s)::%s::text COLLATE "C")',
+            target, each.attname, each.sql, each.type) INTO differs;
+        IF differs THEN
+            RAISE feature_not_supported USING MESSAGE = format('the generated column %I, whose function does not always give'
+                ' the same value: fix its time zone with a SET clause, or fill the column by a trigger', each.attname);
+        END IF;
+    END LOOP;
+END $$;
+
 -- Lists the sequences that the transaction has used. No exception releases their locks.
 CREATE PROCEDURE pg_catalog.txstore_used_sequences(OUT ids text) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
@@ -125,12 +140,12 @@ CREATE PROCEDURE pg_catalog.txstore_used_sequences(OUT ids text) SECURITY DEFINE
         WHERE pid = txstore_real_pg_backend_pid() AND relation >= 16384 AND mode = 'RowExclusiveLock';
 END $$;
 
--- Makes these triggers fire after each statement, and PostgreSQL check these foreign keys itself.
+-- Makes these triggers fire after each statement, and PostgreSQL check these foreign keys and deferrable indexes itself.
 CREATE PROCEDURE pg_catalog.txstore_make_immediate(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     WITH changed AS (UPDATE pg_trigger SET tgdeferrable = false, tginitdeferred = false,
         tgenabled = CASE WHEN tgisinternal THEN 'O' ELSE tgenabled END
-        WHERE oid = ANY(ids) OR tgconstraint = ANY(ids) RETURNING tgrelid)
+        WHERE oid = ANY(ids) OR tgconstraint = ANY(ids) OR tgconstrindid = ANY(ids) RETURNING tgrelid)
     UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE changed));
 END $$;
 

@@ -134,6 +134,8 @@ class NestedPlanner(GatherPlanner):
             node[""] = "VARIABLE"  # it is no parameter of the client
         if kind not in ("SEQSCAN", "INDEXSCAN"):
             return kind != "INDEXONLYSCAN"
+        if kind == "INDEXSCAN":
+            conditions.append({"": "OPAQUE"})  # the plan leaves out the condition of a partial index
         node[""], node["qual"] = "SEQSCAN", [self._without_settings(each) for each in conditions]
         node["indexqual"] = node["indexqualorig"] = None
         return kind == "SEQSCAN"
