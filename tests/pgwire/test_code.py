@@ -46,6 +46,10 @@ CREATE FUNCTION typed() RETURNS TEXT LANGUAGE plpgsql AS 'DECLARE v notes.n%TYPE
 SELECT typed()
 ALTER TABLE notes ALTER n TYPE NUMERIC
 B SELECT typed()
+B SET search_path = other, public
+B SELECT char_length(n::varchar) FROM notes
+CREATE FUNCTION other.char_length(VARCHAR) RETURNS INT RETURN 77
+B SELECT typed(); SELECT char_length(n::varchar) FROM notes
 DROP TABLE notes
 DROP ROLE visitor
 """
@@ -84,3 +88,21 @@ def messages(connection):
 def test_only_the_last_run_sends_notices_and_errors(connection, database):
     with psycopg.connect(database, autocommit=True) as theirs:
         assert messages(connection) == messages(theirs)
+
+
+@pytest.mark.long
+def test_a_copy_fires_a_statement_trigger_once(connection):
+    def copy(data):
+        with connection.cursor().copy("COPY copied FROM STDIN") as stream:
+            stream.write(data)
+
+    connection.execute("""CREATE TABLE copied (s TEXT); CREATE TABLE counts (n INT);
+        CREATE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN INSERT INTO counts SELECT count(*) FROM added; RETURN NULL; END';
+        CREATE TRIGGER tally AFTER INSERT ON copied REFERENCING NEW TABLE added EXECUTE FUNCTION tally()""")
+    line = "x" * 100_000 + "\n"
+    copy("")
+    copy(line * 10)
+    with pytest.raises(psycopg.errors.FeatureNotSupported):
+        copy(line * 200)
+    assert connection.execute("SELECT n FROM counts ORDER BY n").fetchall() == [(0,), (10,)]

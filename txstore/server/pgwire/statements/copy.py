@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ from txstore.server.pgwire.wire.copy_formats import (
 from txstore.server.pgwire.wire.messages import Row
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
+MAX_SINGLE_BATCH_BYTES = 16 << 20
 MAX_NAME_CHARACTERS = 200
 
 _NO_RETURNING = "COPY of a statement without RETURNING"
@@ -38,7 +40,8 @@ _BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, 
 _NOT_TABLES = {"v": "view", "S": "sequence"}
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
-    (SELECT relkind::text FROM pg_class WHERE oid = attrelid)
+    (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
+    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 5 = 4 AND tgenabled IN ('O', 'A'))
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
@@ -52,6 +55,7 @@ class CopyColumn(NamedTuple):
     oid: str
     generated: str  # how it is generated, or ""
     relkind: str  # of its relation
+    statement_trigger: str | None  # one that its relation has for INSERT
 
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
@@ -195,7 +199,8 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
     format, count = await _format(session, options, oids), 0
     await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
-    async for batch in _batches(session, format):
+    trigger = targets[0].statement_trigger if targets else None
+    async for batch in _single_batch(session, format, trigger) if trigger else _batches(session, format):
         await session.user.check()
         await _check_widths(transactions, batch, targets, table, count + 1)
         try:
@@ -235,6 +240,20 @@ def _with_context(error: StoreError, where: str) -> StoreError:
     error.info.detail = {name: value for name, value in error.info.detail.items() if name != "position"}
     error.info.detail["where"] = where
     return error
+
+
+async def _single_batch(session: SqlSession, format: CopyFormat, trigger: str) -> AsyncIterator[list[Row]]:
+    """A statement trigger must fire exactly once."""
+    rows, total = list[Row](), 0
+    with ExitStack() as reservations:
+        async for batch in _batches(session, format):
+            total += (size := size_of(batch))
+            if total > MAX_SINGLE_BATCH_BYTES:
+                feature = f'COPY of over {MAX_SINGLE_BATCH_BYTES >> 20} MiB with the statement trigger "{trigger}"'
+                raise NotSupported(f"{feature}: split the data, or disable the trigger")
+            reservations.enter_context(session.user.reserving(size))
+            rows += batch
+    yield rows
 
 
 async def _batches(session: SqlSession, format: CopyFormat) -> AsyncIterator[list[Row]]:
