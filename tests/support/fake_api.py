@@ -8,6 +8,7 @@ from txstore.errors import NotFound
 from txstore.protocol import ids
 from txstore.protocol.requests import (
     COMMITTED,
+    DatabaseInfo,
     Leadership,
     NodeRemovals,
     OpenTxnInfo,
@@ -67,6 +68,12 @@ class FakeCluster:
         """Appends the user to `users`."""
         self.users.append(user)
         return self
+
+    def in_database(self, name: str) -> FakeCluster:
+        return self
+
+    def databases(self, name: str = "", timeout: float | None = None) -> list[DatabaseInfo]:
+        return [DatabaseInfo()]
 
     def submit(self, request: Request) -> Any:
         return self._respond("submit", request)

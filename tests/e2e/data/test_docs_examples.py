@@ -77,7 +77,7 @@ def test_an_example_goes_on_while_a_node_is_killed(docs_cluster: LocalCluster) -
 
 def test_the_reference_names_every_call_and_option() -> None:
     text = (DOCS / "reference/client.md").read_text()
-    calls = {name for name in vars(Cluster) if not name.startswith("_") and name != "connect"}
+    calls = {name for name, call in vars(Cluster).items() if inspect.isfunction(call) and not name.startswith("_")}
     listed = {
         name: re.findall(r"(?:^|, )\**(\w+)", each) for name, each in re.findall(r"^\| `(\w+)\((.*?)\)`", text, re.M)
     }

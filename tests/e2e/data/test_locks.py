@@ -114,7 +114,7 @@ def test_a_lease_is_renewed_and_its_loss_is_reported(cluster: Cluster) -> None:
 
 
 def test_a_lease_ends_without_a_successor_and_belongs_to_its_user(cluster: Cluster) -> None:
-    alice, bob = cluster.on_behalf_of(5), cluster.on_behalf_of(6)
+    alice, bob = cluster.on_behalf_of(1), cluster.on_behalf_of(2)
     lease = alice.take_lease("owned", 600).id
     assert not bob.release_lease(lease)
     with pytest.raises(LockLost):
