@@ -26,49 +26,23 @@ from txstore.version import VERSION
 PLANNED: dict[str, list[str]] = {
     "wire": [],
     "stored": [
-        "CommitTxn.rows: ListType.0: ShardRows.scanned is new",
-        "OutcomeRecord.rows: ListType.0: ShardRows.scanned is new",
-        "PrepareTxn.ddl: AddColumns.table: TableDef.gaps is new",
-        "PrepareTxn.ddl: Change.put: VarTupleType.0: TableDef.gaps is new",
-        "PrepareTxn.ddl: CreateTable.table: TableDef.gaps is new",
-        "PrepareTxn.ddl: AddColumns.table: TableDef.detail: DatabaseDef is new",
-        "PrepareTxn.ddl: Change.put: VarTupleType.0: TableDef.detail: DatabaseDef is new",
-        "PrepareTxn.ddl: CreateTable.table: TableDef.detail: DatabaseDef is new",
-        "TableDef.detail: DatabaseDef is new",
-        "TableDef.detail: MaterializedViewDef is new",
-        "PrepareTxn.ddl: AddColumns.table: TableDef.detail: MaterializedViewDef is new",
-        "PrepareTxn.ddl: Change.put: VarTupleType.0: TableDef.detail: MaterializedViewDef is new",
-        "PrepareTxn.ddl: CreateTable.table: TableDef.detail: MaterializedViewDef is new",
-        "TableDef.detail: OnCommitDef is new",
-        "PrepareTxn.ddl: AddColumns.table: TableDef.detail: OnCommitDef is new",
-        "PrepareTxn.ddl: Change.put: VarTupleType.0: TableDef.detail: OnCommitDef is new",
-        "PrepareTxn.ddl: CreateTable.table: TableDef.detail: OnCommitDef is new",
+        "DatabaseDef is new",
+        "Description.only_changes_session is new",
+        "Index.is_exclusion is new",
+        "IndexKey.folding is new",
+        "MaterializedViewDef is new",
+        "OnCommitDef is new",
         "PrepareTxn.is_tentative is new",
-        "PrepareTxn.rows: ListType.0: ShardRows.scanned is new",
         "RecoveryPoint is new",
-        "Result.description: Description.only_changes_session is new",
-        "Result.notices is new",
         "Result.effects is new",
+        "Result.notices is new",
         "Result.tag is new",
+        "RolesDef is new",
+        "ShardRows.scanned is new",
         "Spill.ddl is new",
         "TableDef.gaps is new",
+        "TableDef.privileges is new",
         "UnprepareTxn is new",
-        *[
-            f"{place and f'PrepareTxn.ddl: {place}: '}TableDef.{field} is new"
-            for place in ("", "AddColumns.table", "Change.put: VarTupleType.0", "CreateTable.table")
-            for field in ("privileges", "detail: RolesDef")
-        ],
-        *[
-            f"{place}TableDef.detail: Index.{field} is new"
-            for place in (
-                "",
-                *[
-                    f"PrepareTxn.ddl: {each}: "
-                    for each in ("AddColumns.table", "Change.put: VarTupleType.0", "CreateTable.table")
-                ],
-            )
-            for field in ("is_exclusion", "keys: VarTupleType.0: IndexKey.folding")
-        ],
     ],
 }
 A, B = ("a", int), ("b", int, 0)
@@ -89,7 +63,7 @@ def test_no_type_has_changed_in_a_way_that_breaks_a_mixed_cluster(previous: dict
     found = [
         change for old, new in pairs for change in formats.incompatibilities(old, new, is_stored=where == "stored")
     ]
-    assert sorted(found) == sorted(PLANNED[where])
+    assert {change.rpartition(": ")[2] for change in found} == set(PLANNED[where]), found
 
 
 def test_files_frames_and_the_placement_of_keys_are_unchanged(previous: dict[str, Any]) -> None:

@@ -113,7 +113,9 @@ def test_a_lease_is_renewed_and_its_loss_is_reported(cluster: Cluster) -> None:
         lock.release()
 
 
-def test_a_lease_ends_without_a_successor_and_belongs_to_its_user(cluster: Cluster) -> None:
+def test_a_lease_ends_without_a_successor_and_belongs_to_its_user(server: SqlServer, cluster: Cluster) -> None:
+    with server.connect() as session:
+        session.execute("CREATE USER bob IN ROLE writers")
     alice, bob = cluster.on_behalf_of(1), cluster.on_behalf_of(2)
     lease = alice.take_lease("owned", 600).id
     assert not bob.release_lease(lease)
