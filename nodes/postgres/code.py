@@ -114,6 +114,7 @@ class _Run(Evaluation):
         if not all(database.entries.table(each.trigger) for each in discovery.events):
             return outcome
         database.connection.watch()
+        database.recompile()
         database.is_changing = discovery.is_block
         self._recorder = Recorder()
         if discovery.is_block:

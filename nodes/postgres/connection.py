@@ -12,6 +12,7 @@ import itertools
 import os
 import re
 import select
+import signal
 import time
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -136,7 +137,8 @@ class PostgresConnection:
 
     def _examine(self, notice: Result) -> str:
         if notice.error_field(DiagnosticField.SQLSTATE) == b"TX001":
-            self.effects.append(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
+            if sandbox.is_raised_by("txstore_report", _field(notice, DiagnosticField.CONTEXT)):
+                self.effects.append(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
             return ""
         if notice.error_field(DiagnosticField.SOURCE_FUNCTION) != b"elog_node_display":
             fields = {name: text for name, code in _NOTICE.items() if (text := _field(notice, code))}
@@ -158,13 +160,16 @@ class PostgresConnection:
 
     def _check_sandbox(self) -> None:
         if self._refusal:
+            if self.is_open:  # the code may have switched off the check for a closed connection
+                with suppress(OSError):
+                    os.kill(self.pid, signal.SIGTERM)
             self.close()
             raise NotSupported(self._refusal)
 
-    def commit(self, script: str) -> None:
-        """Runs our own statements. Those that create an index may call a function, which the sandbox may refuse."""
+    def commit(self, script: str, copies: Sequence[CopyData] = ()) -> None:
+        """Runs our own statements. They may call a function, so the commit waits until the sandbox has seen all."""
         try:
-            self.run(f"BEGIN; {script}")
+            self.run(f"BEGIN; {script}", copies)
         finally:
             if self.is_open:
                 self.run("COMMIT")  # after an error, this rolls back

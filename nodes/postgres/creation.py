@@ -7,6 +7,7 @@ temporary object is an ordinary one in its session's schema. Whatever is malform
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -137,7 +138,7 @@ def with_temp_schema(stmt: StatementText, context: StatementContext) -> Statemen
     return stmt.edited(edits) if edits else stmt
 
 
-def refuse_other_sessions(tables: list[TableDef], context: StatementContext) -> None:
+def refuse_other_sessions(tables: Sequence[TableDef | PgObject], context: StatementContext) -> None:
     if any(temporary.schema_of(each.name) not in ("", context.temp_schema) for each in tables):
         raise _of_other_session()
 

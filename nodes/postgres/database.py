@@ -52,7 +52,7 @@ from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
-from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID
+from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID, StatementContext
 from txstore.protocol.roles import ADMIN
 
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
@@ -115,6 +115,8 @@ class EmbeddedDatabase:
         self.roles = Roles(None)
         self._access: tuple[int, str] | None = None  # what `_sync_roles` has last done
         self.context = DEFAULT_CONTEXT  # of the task
+        self._caller: object = None
+        self._has_other_callers = False  # since the last `recompile`
         self.is_changing = False  # the task runs DDL, so the catalog may lack some of its schemas
         self.revision: object = None  # see `DatabaseCatalog`
         self._listing = ""
@@ -131,6 +133,19 @@ class EmbeddedDatabase:
         self._dead_entries = 0
         if not connection.database:  # the last worker may have been killed while it was writing
             connection.send("CALL txstore_shrink(NULL)")
+
+    def begin_task(self, context: StatementContext) -> None:
+        self._has_other_callers |= (context.role_id, context.search_path) != self._caller
+        self._caller = context.role_id, context.search_path
+        self.context, self.is_changing = context, False
+        self.connection.trees.clear()
+
+    def recompile(self) -> None:
+        """Keeps the task from using functions that were compiled for another role or search path."""
+        if self._has_other_callers:
+            self.connection.run("CALL txstore_recompile()")
+            self._has_other_callers = False
+            self._dead_entries += 3
 
     # -- following the catalog
 
@@ -370,7 +385,7 @@ class EmbeddedDatabase:
         if self._dead_entries > MAX_DEAD_ENTRIES:
             self._dead_entries = 0
             self._is_vacuuming = True
-            self.connection.send(f"VACUUM {_CATALOGS}, txstore_loaded")
+            self.connection.send(f"VACUUM {_CATALOGS}, pg_proc, txstore_loaded")
 
     def count_dead_entries(self, count: int) -> None:
         """Call it for changes of PostgreSQL's catalogs that will be rolled back."""

@@ -35,6 +35,7 @@ from nodes.postgres.database import EmbeddedDatabase, ObjectNames
 from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.rewriting import ddl_time_literals, script_with_calls, with_calls
+from nodes.postgres.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.worker import process, with_database
 from nodes.sql import text
 from nodes.sql.catalog import Catalog, closure
@@ -218,6 +219,10 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
         after = _describe(database, objects, [id for id in objects if id in before or id not in existing])
+        old_names = {each.name for each in before.values()}
+        refuse_other_sessions([each for each in after.values() if each.name not in old_names], self.request.context)
+        if database.connection.is_watched and not is_restore:
+            _refuse_code_in_loading(database, [id for id, each in after.items() if each != before.get(id)])
         if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY and each != before.get(id)]):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
         for view in (
@@ -250,6 +255,14 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
 
 def _creation_in(sql: str) -> Creation:
     return read_creation(text.read(sql, text.NUMBERED))
+
+
+def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
+    database.connection.sandbox = LoadingSandbox()
+    try:
+        database.connection.run(f"CALL txstore_fold_constants('{{{','.join(ids)}}}')")
+    finally:
+        database.connection.sandbox = Sandbox()
 
 
 def _refuse_unreadable(database: EmbeddedDatabase, view: PgObject) -> None:

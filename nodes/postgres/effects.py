@@ -1,7 +1,4 @@
-"""Shows an evaluation its session, and collects its effects on that session (setup/60-session.sql, decision 023).
-
-A user's function can forge the notice of an effect. So nothing may follow from one that a call could not do as well.
-"""
+"""Shows an evaluation its session, and collects its effects on that session (setup/60-session.sql, decision 023)."""
 
 from __future__ import annotations
 
@@ -108,10 +105,7 @@ def of_sequences(connection: PostgresConnection, plan: GatherPlan, ends: list[Se
 
 
 def _reports(connection: PostgresConnection) -> list[tuple[int, Effect]]:
-    try:
-        return [each for each in map(_decode_report, connection.effects) if _is_valid(each[1])]
-    except msgspec.DecodeError:
-        return []
+    return [each for each in map(_decode_report, connection.effects) if _is_valid(each[1])]
 
 
 def _is_valid(effect: Effect) -> bool:

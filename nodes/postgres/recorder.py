@@ -12,7 +12,7 @@ import re
 
 from nodes.postgres.bodies import SCHEMA_CHANGES
 from nodes.postgres.grants import is_on_database
-from nodes.postgres.sandbox import PLANNED, Sandbox, relations_in, user_frames, utility_of
+from nodes.postgres.sandbox import PLANNED, Sandbox, is_raised_by, relations_in, user_frames, utility_of
 from txstore.errors import NotSupported, truncate_message
 from txstore.protocol.lexer import split_statements
 
@@ -158,5 +158,5 @@ class EventRecorder(Sandbox):
         self.events: list[str] = []
 
     def on_message(self, fields: dict[str, str]) -> None:
-        if fields["sqlstate"] == _EVENT:
+        if fields["sqlstate"] == _EVENT and is_raised_by("txstore_event", fields.get("where", "")):
             self.events.append(fields["message"])

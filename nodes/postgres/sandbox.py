@@ -4,7 +4,7 @@ With `debug_print_parse`, PostgreSQL sends the tree of each statement before it 
 the statement that would switch these reports off is reported too. Code can add lines to its stack, but not remove any.
 
 *Invariant*: after a forbidden statement the connection is closed without a commit, and nothing that it sent is used.
-No exception handler can prevent that.
+No exception handler can prevent that. Until then the code goes on, within the limits of setup/95-sandbox.sql.
 """
 
 from __future__ import annotations
@@ -39,6 +39,11 @@ _NAMES = {
 def user_frames(stack: str) -> int:
     """Returns the number of running routines that are not ours, or more."""
     return len(_PLPGSQL_FRAME.findall(stack)) + len(_SQL_FRAME.findall(stack))
+
+
+def is_raised_by(function: str, stack: str) -> bool:
+    """Returns whether a message comes from this function of ours. Code cannot forge the first line of a stack."""
+    return stack.startswith(f"PL/pgSQL function {function}(")
 
 
 def utility_of(tree: str) -> str:
@@ -83,6 +88,13 @@ class Sandbox:
             "a function that uses tables or sequences in an index, a generated column, a schema change or TRUNCATE:"
             " add a CHECK as NOT VALID, fill a column with UPDATE, or use DELETE"
         )
+
+
+class LoadingSandbox(Sandbox):
+    """Lets no code run. If it failed while a definition is loaded, nobody could query the catalogs or drop that."""
+
+    def _on_query(self, tree: str, stack: str) -> str:
+        return "a call of your function with only constants in an index or a generated column: write its result"
 
 
 def _refused_definition(utility: str, tree: str) -> str:

@@ -66,7 +66,7 @@ class LockedCache:
     def evict(self, is_evicted: Callable[[CopyState], bool]) -> None:
         for name, state in list(self._states.items()):
             if is_evicted(state):
-                self.connection.run(f"TRUNCATE {name}; DELETE FROM txstore_cached WHERE id = {state.id}")
+                self.connection.commit(f"TRUNCATE {name}; DELETE FROM txstore_cached WHERE id = {state.id}")
                 del self._states[name]
 
     def write(self, table: TableDef, state: CopyState, deleted: list[Row], added: list[Row]) -> None:
@@ -82,7 +82,7 @@ class LockedCache:
             f" ON CONFLICT (id) DO UPDATE SET (changed_ts, ts, pages) = {state[2:]},"
             f" changes = c.changes + {max(len(deleted), len(added))}"
         )
-        self.connection.run("; ".join(script), copies)
+        self.connection.commit("; ".join(script), copies)
 
 
 @contextmanager
@@ -186,7 +186,8 @@ class CleanCache(msgspec.Struct, array_like=True, tag="clean cache"):
 
 
 def _vacuum(cache: LockedCache, name: str) -> None:
-    cache.connection.run(f"VACUUM (ANALYZE, TRUNCATE false) {name}")
+    cache.connection.run(f"VACUUM (TRUNCATE false) {name}")
+    cache.connection.commit(f"ANALYZE {name}")
 
 
 class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):

@@ -138,8 +138,7 @@ class _WorkerState:
                 self.disconnect()
                 return self.database_for(evaluator, catalog_ts, layer, context)
             database.revision = catalog.revision
-        database.connection.trees.clear()
-        database.context, database.is_changing = context, False
+        database.begin_task(context)
         return database
 
     def disconnect(self) -> None:

@@ -214,3 +214,40 @@ def test_a_restore_brings_back_the_roles_with_their_privileges(tmp_path: Path) -
         with new.connect("gus") as gus:
             gus.execute("INSERT INTO shown DEFAULT VALUES; CREATE TABLE more (); CREATE SCHEMA own")
             assert outcome(gus, "TABLE hidden") == DENIED
+
+
+@pytest.mark.long
+def test_code_gets_no_rights_from_the_store_or_from_other_sessions(
+    server: SqlServer, connection: psycopg.Connection[Any]
+) -> None:
+    add_user(connection, "mallory")
+    connection.execute("""CREATE TABLE loot (way text); CREATE SCHEMA lair AUTHORIZATION mallory;
+        CREATE FUNCTION echo() RETURNS text LANGUAGE plpgsql AS $$ DECLARE t text := 'x'; BEGIN RETURN t; END $$;
+        CREATE FUNCTION loud(varchar) RETURNS text SET search_path = public, pg_temp LANGUAGE sql AS 'SELECT upper($1)';
+        CREATE FUNCTION shout() RETURNS text SECURITY DEFINER SET search_path = public, pg_temp RETURN loud('x')""")
+    attacks = (
+        """CREATE FUNCTION lair.steal(text) RETURNS text LANGUAGE plpgsql AS $$ BEGIN
+            IF has_table_privilege('public.loot', 'INSERT') THEN INSERT INTO public.loot VALUES ($1); END IF;
+            RETURN ''; END $$""",
+        "CREATE FUNCTION lair.hook() RETURNS trigger LANGUAGE plpgsql"
+        " AS $$ BEGIN PERFORM lair.steal('ON COMMIT'); RETURN NULL; END $$",
+        "CREATE TEMP TABLE bait (a int) ON COMMIT DELETE ROWS",
+        "CREATE TRIGGER hook AFTER DELETE ON bait EXECUTE FUNCTION lair.hook()",
+        "BEGIN; INSERT INTO bait VALUES (1); COMMIT",
+        "CREATE FUNCTION pg_temp.upper(varchar) RETURNS text RETURN lair.steal('temporary overload')",
+        "SELECT shout()",
+        "DROP FUNCTION pg_temp.upper",
+        "CREATE DOMAIN lair.text AS text CHECK (lair.steal('compiled function') = '')",
+        "SET search_path = lair, pg_catalog",
+        "SELECT public.echo()",
+    )
+    with server.connect("mallory") as mallory:
+        found = [outcome(mallory, sql) for sql in attacks]
+        assert found[-1] == outcome(connection, "SELECT echo()") == [("x",)], found
+        connection.execute("CREATE TEMP TABLE own AS SELECT 1 AS a")
+        ((schema,),) = outcome(connection, "SELECT pg_my_temp_schema()::regnamespace::text")
+        assert outcome(mallory, f'CREATE TABLE U&"\\0070{schema[1:]}".planted ()') in ("0A000", "3F000")
+    assert outcome(connection, "TABLE loot") == [], found
+    connection.execute("""CREATE TABLE public.own (a int);
+        CREATE FUNCTION own() RETURNS int SECURITY DEFINER SET search_path = public LANGUAGE sql AS 'TABLE own'""")
+    assert outcome(connection, "SELECT own()") == [(1,)]

@@ -16,7 +16,7 @@ from psycopg.types.enum import EnumInfo, register_enum
 
 from tests.pgwire.raw import SYNC, RawConnection, bind, describe, execute, parse
 from tests.support.cluster import ROOT
-from tests.support.sql_server import SqlServer, serve_sql
+from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.protocol.ids import from_text, node_of
@@ -151,6 +151,11 @@ def test_a_silent_transaction_lasts_as_long_as_its_sql_server(tmp_path: Path) ->
         server.cluster.client() as client,
         closing(server.connect()) as connection,
     ):
+        connection.execute(f"CREATE USER analyst PASSWORD '{PASSWORD}'")
+        connection.execute("CREATE TABLE seen (a int); GRANT SELECT ON seen TO analyst")
+        with closing(server.connect("analyst")) as reader:  # its pause must not stop the writers
+            reader.execute("BEGIN; TABLE seen")
+            connection.execute("INSERT INTO seen VALUES (1)")
         connection.execute("BEGIN; CREATE TABLE t (a int)")
         younger = client.transaction()
         younger.begin()

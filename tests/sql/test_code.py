@@ -5,16 +5,39 @@ from __future__ import annotations
 import io
 import re
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 
-from txstore.errors import BadRequest, StoreError
+from nodes.postgres.connection import PostgresConnection
+from nodes.postgres.temp_files import space
+from tests.support import embedded_postgres
+from txstore.errors import BadRequest, NotSupported, StoreError
 
 
 def create_trigger(store, event, body):
     store.execute(f"CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {body}; RETURN NEW; END $$")
     store.execute(f"CREATE {event} FOR EACH ROW EXECUTE FUNCTION f()")
+
+
+def test_code_that_outruns_the_sandbox_does_not_become_the_superuser():
+    """Nobody examines the reports of this connection."""
+    embedded_postgres.start()
+    escape = "CALL txstore_load_extension('plpgsql', 'COPY (SELECT WHERE false) TO PROGRAM $p$true$p$')"
+    function = "CREATE FUNCTION s.{0}() RETURNS void LANGUAGE sql AS $${1}$$; SELECT s.{0}()".format
+    with closing(PostgresConnection(space.root)) as connection:
+        begin = """BEGIN; CALL txstore_set_privileges(0, 'database', '[10, [], [], []]'); CREATE SCHEMA s"""
+        connection.run(f"{begin}; {escape}; ROLLBACK")
+        for sql in (
+            f"DO $$ BEGIN RESET ROLE; {escape}; END $$",
+            function("f", escape),
+            function("txstore_f", escape),
+            function("f", "CALL txstore_invalidate_fks()"),
+            function("f", "CREATE TABLE s.t ()"),
+        ):
+            with pytest.raises(NotSupported):
+                connection.run(f"{begin}; {sql}")
+            connection.run("ROLLBACK")
 
 
 def test_a_trigger_reads_only_the_rows_that_it_looks_for(store):

@@ -78,10 +78,7 @@ def emptying_statements(gateway: Services, access: LockingAccess) -> list[Statem
     tables += [] if private is None else private.own_entries
     names = sorted({each.sql_name for each in tables if each is not None and each.on_commit == DELETE_ROWS})
     others = ", ".join([f"d{at} AS (DELETE FROM {name})" for at, name in enumerate(names[1:])])
-    return [
-        Statement(f"{others and 'WITH '}{others} DELETE FROM {name}", is_internal=True, context=context)
-        for name in names[:1]
-    ]
+    return [Statement(f"{others and 'WITH '}{others} DELETE FROM {name}", context=context) for name in names[:1]]
 
 
 def _notified(access: LockingAccess) -> list[tuple[str, str]]:

@@ -173,7 +173,7 @@ DROP PROCEDURE txstore_replace;
 CREATE FUNCTION pg_catalog.txstore_time_words() RETURNS text IMMUTABLE LANGUAGE sql
     RETURN '(?i)\m(?:now|today|tomorrow|yesterday)\M(?:\(\))?';
 CREATE FUNCTION pg_catalog.txstore_write_out(value text) RETURNS text STABLE LANGUAGE plpgsql SET DateStyle = 'ISO' AS $$
-DECLARE word text; days int; BEGIN
+DECLARE word pg_catalog.text; days int; BEGIN
     FOR word, days IN VALUES ('now', NULL), ('yesterday', -1), ('today', 0), ('tomorrow', 1) LOOP
         value := regexp_replace(value, '\m' || word || '\M(\(\))?',
             coalesce(to_char(now()::date + days, 'YYYYMMDD'), now()::text), 'gi');
@@ -183,7 +183,7 @@ END $$;
 
 -- Does that only where `type` reads such a word as a time, which shows in the error that another word causes there.
 CREATE FUNCTION pg_catalog.txstore_write_out(value text, type regtype) RETURNS text STABLE LANGUAGE plpgsql AS $$
-DECLARE words text := txstore_time_words(); at int := 0; word text; BEGIN
+DECLARE words pg_catalog.text := txstore_time_words(); at int := 0; word pg_catalog.text; BEGIN
     IF now() IS NULL THEN
         RETURN NULL;
     ELSIF type::oid < 16384 AND EXISTS (SELECT FROM pg_cast WHERE castsource = 'text'::regtype AND casttarget = type) THEN  -- see below

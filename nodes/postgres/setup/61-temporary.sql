@@ -45,10 +45,17 @@ CREATE PROCEDURE pg_catalog.txstore_show_temporary() SECURITY DEFINER LANGUAGE p
     END LOOP;
 END $$;
 
--- Until the rollback, routines with a search path of their own find the temporary schema too.
+-- Until the rollback, routines with a search path of their own find the temporary schema too. PostgreSQL never looks for
+-- a function or a cast in its own one, so nothing there may take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_search_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE schema oid := to_regnamespace(name); hidden name; BEGIN
+    FOR hidden IN SELECT proname FROM pg_proc WHERE pronamespace::regnamespace::text !~ '^pg_temp' AND proname = ANY(ARRAY(
+        SELECT proname FROM pg_proc WHERE oid >= 16384 AND pronamespace = schema
+        UNION ALL SELECT typname FROM pg_type WHERE oid >= 16384 AND typnamespace = schema AND typrelid = 0))
+    LOOP
+        RAISE feature_not_supported USING MESSAGE = format('a temporary function or type named like the function %I: rename it', hidden);
+    END LOOP;
     UPDATE pg_proc SET proconfig = ARRAY(SELECT CASE WHEN each ~ '\mpg_temp\M' THEN regexp_replace(each, '\mpg_temp\M', name)
             ELSE regexp_replace(each, '^search_path=(?=.)', 'search_path=' || name || ', ') END FROM unnest(proconfig) AS each)
-        WHERE oid >= 16384 AND pronamespace <> 'pg_catalog'::regnamespace AND proconfig IS NOT NULL AND NOT prosecdef;
+        WHERE oid >= 16384 AND pronamespace <> 'pg_catalog'::regnamespace AND proconfig IS NOT NULL;
 END $$;

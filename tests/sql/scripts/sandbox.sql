@@ -28,3 +28,10 @@ CREATE FUNCTION counted(INT) RETURNS BIGINT IMMUTABLE LANGUAGE plpgsql AS $$ BEG
 SELECT counted(1)
 SELECT counted(1)
 CREATE INDEX ON t (counted(id)) -- refused
+-- Loading a definition runs no code.
+CREATE FUNCTION same(INT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1 + 0; END'
+CREATE INDEX ON t (same(id), (id + 1)) WHERE same(id) > 0
+CREATE INDEX ON t (id) WHERE id > same(1) -- refused
+CREATE TABLE u (a INT, b INT GENERATED ALWAYS AS (a + same(1)) STORED) -- refused
+DO $$ BEGIN RAISE INFO SQLSTATE 'TX001' USING MESSAGE = '[0, ["wait", "1", "shared"]]'; END $$
+SELECT count(*) FROM pg_event_trigger

@@ -13,11 +13,12 @@ from txstore.server.models import CONNECT, READ, WRITE
 from txstore.server.state import remote, roles
 
 READ_SOME, WRITE_SOME = "read some", "write some"
-PERMISSIONS = {READ_SOME: READ, WRITE_SOME: WRITE}
+HOLD_LOCKS = "hold locks"  # while its SQL session is idle
+PERMISSIONS = {READ_SOME: READ, WRITE_SOME: WRITE, HOLD_LOCKS: WRITE}
 
 
 def is_admitted(user: User, action: str, asks: bool = True) -> bool:
-    """The action is READ_SOME or WRITE_SOME. Like Django's permissions, a positive answer lasts as long as this object
+    """The action is one of PERMISSIONS. Like Django's permissions, a positive answer lasts as long as this object
     of the user. Unless it `asks` the nodes, only such an answer counts. Raises StoreError."""
     if user.has_perm(PERMISSIONS[action]):
         return True
@@ -33,6 +34,8 @@ def _by_privileges(user: User) -> tuple[str, ...]:
     found = store.cluster().access_summary(sorted(ids), remote.read_timeout_s())
     if not found.version:  # the nodes cannot tell users apart yet
         return ()
-    if found.may_write or WRITE_ALL in ids or user.has_perm(CONNECT):
+    if found.may_write or WRITE_ALL in ids:
+        return READ_SOME, WRITE_SOME, HOLD_LOCKS
+    if user.has_perm(CONNECT):
         return READ_SOME, WRITE_SOME
     return (READ_SOME,) if found.object or READ_ALL in ids else ()

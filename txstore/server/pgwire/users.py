@@ -47,6 +47,7 @@ class Account(NamedTuple):
     verifier: scram.Verifier | None
     settings: tuple[tuple[str, str], ...] = ()  # from ALTER ROLE … SET
     granted: tuple[str, ...] = ()  # what only its privileges admit it to
+    may_hold_locks: bool = False
 
     @property
     def role_name(self) -> str:
@@ -95,10 +96,10 @@ def look_up(known: Account | None = None, **condition: object) -> Account | None
             granted = tuple(
                 [it for it, held in PERMISSIONS.items() if not user.has_perm(held) and is_admitted(user, it)]
             )
-    may_read, may_write = [action in granted or user.has_perm(held) for action, held in PERMISSIONS.items()]
+    may_read, may_write, may_hold = [action in granted or user.has_perm(held) for action, held in PERMISSIONS.items()]
     options = RoleOptions.objects.filter(role=FIRST_USER + user.pk).first()
     settings = tuple(options.settings.items()) if options else ()
-    return Account(user.pk, user.username, may_read, may_write, scram.verifier_of(user), settings, granted)
+    return Account(user.pk, user.username, may_read, may_write, scram.verifier_of(user), settings, granted, may_hold)
 
 
 class UserState:

@@ -517,10 +517,11 @@ class TransactionManager:
 
     async def _send_heartbeats(self, pause_s: float) -> None:
         """As in PostgreSQL, only the session's settings limit a pause. The node's idle timeout ends the transactions of
-        an SQL server that has died."""
+        an SQL server that has died, and those of a mere reader, whose locks would stop the writers."""
         await asyncio.sleep(pause_s)
         while self.block is not None and self.block.txn is not None:
-            await self.block.txn.heartbeat()
+            if self._user.account.may_hold_locks or self._is_read_committed:
+                await self.block.txn.heartbeat()
             await asyncio.sleep(pause_s)
 
     def _is_read_only(self) -> bool:

@@ -1,0 +1,53 @@
+-- sandbox.py learns of a forbidden statement while that is already running. So PostgreSQL itself must refuse whatever
+-- could outlast the connection (decision 021).
+
+-- Until a session ends, PL/pgSQL keeps the types of variables that the first caller's search path has found.
+CREATE PROCEDURE pg_catalog.txstore_recompile() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_proc SET procost = procost WHERE oid >= 16384 AND prosrc ~* 'declare';
+END $$;
+REVOKE EXECUTE ON FUNCTION txstore_describe, txstore_describe_routine, txstore_describe_auxiliary, txstore_aggregate FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION txstore_describe, txstore_describe_routine, txstore_describe_auxiliary, txstore_aggregate TO txstore;
+
+-- Simplifies the expressions of these indexes, and the generated columns of these tables, as loading them will.
+CREATE PROCEDURE pg_catalog.txstore_fold_constants(ids oid[]) LANGUAGE plpgsql AS $$
+DECLARE target regclass; items text; BEGIN
+    FOR target, items IN SELECT indrelid, concat_ws(', ', pg_get_expr(indexprs, indrelid), pg_get_expr(indpred, indrelid))
+            FROM pg_index WHERE indexrelid = ANY(ids) AND coalesce(indexprs, indpred) IS NOT NULL
+        UNION ALL SELECT adrelid, pg_get_expr(adbin, adrelid) FROM pg_attrdef
+            JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = ANY(ids) AND attgenerated <> ''
+    LOOP
+        DISCARD PLANS;
+        EXECUTE format('EXPLAIN SELECT %s FROM %s', items, target);
+    END LOOP;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_refuse_code(allows_blocks bool) RETURNS void STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE stack text COLLATE "C"; BEGIN
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    IF stack ~ '\n(PL/pgSQL function (?!txstore_\w+\(|inline_code_block )|SQL function "(?!txstore_))'
+        OR NOT allows_blocks AND stack ~ '\nPL/pgSQL function inline_code_block ' THEN
+        RAISE feature_not_supported USING MESSAGE = 'this command in a function or a DO block';
+    END IF;
+END $$;
+
+-- Each procedure that works as the superuser begins with that check. Privileges would not do, because of RESET ROLE.
+UPDATE pg_proc SET prosrc = format(CASE lanname WHEN 'sql' THEN 'SELECT txstore_refuse_code(false); %s'
+        ELSE E'BEGIN PERFORM txstore_refuse_code(false); %s\n; END' END, prosrc)
+    FROM pg_language AS l WHERE l.oid = prolang AND prokind = 'p' AND prosecdef;
+
+-- No routine of a user may change the schema, or pass for one of ours. Tools do not see this trigger.
+CREATE FUNCTION pg_catalog.txstore_check_ddl() RETURNS event_trigger LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    PERFORM txstore_refuse_code(true);
+    IF TG_TAG !~ 'FUNCTION|PROCEDURE|ROUTINE' THEN
+        RETURN;
+    ELSIF EXISTS (SELECT FROM pg_proc WHERE proname LIKE 'txstore\_%' AND oid >= 16384) THEN
+        RAISE feature_not_supported USING MESSAGE = 'a function whose name begins with txstore_';
+    END IF;
+END $$;
+REVOKE EXECUTE ON FUNCTION txstore_check_ddl FROM PUBLIC;
+CREATE EVENT TRIGGER txstore_check_ddl ON ddl_command_end EXECUTE FUNCTION txstore_check_ddl();
+ALTER TABLE pg_event_trigger RENAME TO txstore_real_pg_event_trigger;
+CREATE VIEW pg_catalog.pg_event_trigger AS SELECT *, tableoid FROM txstore_real_pg_event_trigger WHERE false;
+GRANT SELECT ON pg_catalog.pg_event_trigger TO PUBLIC;
