@@ -12,10 +12,11 @@ from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.tasks import Task
 from nodes.gateway.execution.services import Services
 from nodes.gateway.one_shot import OneShotRequest
-from nodes.sql.schema import SCHEMA, DatabaseDef
+from nodes.sql.databases import all_databases, database_def
+from nodes.sql.schema import SCHEMA
 from txstore.errors import StoreError
 from txstore.protocol import library_sql, temporary
-from txstore.protocol.namespaces import BUILT_IN, namespace_of
+from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import Request, Statement, StatementContext
 
 SWEEP_TICKS = 10_000 // TICK_MS
@@ -39,16 +40,17 @@ class TempSchemaSweeper:
 
     async def _sweep(self) -> None:
         entries = self._gateway.catalog.objects
-        databases = {namespace: name for name, namespace in BUILT_IN.items()}
-        databases |= {e.detail.namespace: e.short_name for e in entries if isinstance(e.detail, DatabaseDef)}
+        databases = {database_def(each).namespace: each.short_name for each in all_databases(entries)}
         for each in entries:
-            if each.kind == SCHEMA and temporary.schema_of(each.name) and namespace_of(each.name) in databases:
+            namespace = namespace_of(each.name)
+            if each.kind == SCHEMA and temporary.schema_of(each.name) and namespace in databases:
                 with suppress(StoreError):
-                    await self._drop_if_free(databases[namespace_of(each.name)], each.short_name)
+                    await self._drop_if_free(databases[namespace], namespace, each.short_name)
 
-    async def _drop_if_free(self, database: str, schema: str) -> None:
+    async def _drop_if_free(self, database: str, namespace: str, schema: str) -> None:
         """Raises ExpectationFailed if its session is alive."""
         is_free = Statement(library_sql.LOCK_LIST_ONE, [temporary.lock_name(schema), 1], 0, appends_timestamp=True)
-        drop = Statement(temporary.drop_sql(schema), context=StatementContext(database=database, temp_schema=schema))
+        context = StatementContext(database=database, namespace=namespace, temp_schema=schema)
+        drop = Statement(temporary.drop_sql(schema), context=context)
         for each in [is_free, drop] if self._gateway.catalog.table("txstore_locks") else [drop]:
             await OneShotRequest(self._gateway, Request([each]), 0, b"", None).run()

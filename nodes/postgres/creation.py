@@ -159,6 +159,10 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
     if own and creation.kind not in ("", "refresh") and not schema:
         schema = own if creation.is_temporary or _is_view_of_temporary(database, creation) else _first_schema(database)
         edits.append((Token("", creation.name[0].start, creation.name[0].start), f" {quote(schema)}."))
+    words = [each.text for each in tokenize(creation.stmt.sql) if each.text != ";"] if own else []
+    if words[:2] == ["create", "extension"] and "schema" not in words:
+        end = tokenize(creation.stmt.sql)[len(words) - 1].end
+        edits.append((Token("", end, end), f" SCHEMA {quote(_first_schema(database))}"))
     is_temporary = schema == own != ""
     current = database.entries.database
     if is_temporary and not database.roles.holds(database.context.role_id, "TEMPORARY", current, current):

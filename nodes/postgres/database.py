@@ -319,7 +319,9 @@ class EmbeddedDatabase:
         scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
         insert = f"INSERT INTO txstore_loaded VALUES {rows}"
         needed = {dep for each in entries for dep in self.entries.dependencies(each) if dep.name in self._loaded}
-        taken = {each: sql for each in (*needed, self.public_schema) if (sql := privileges.take_back_sql(each))}
+        indexed = {each.depends_on[0] for each in entries if each.kind == INDEX and each.depends_on[1:]}
+        needed.add(self.public_schema)
+        taken = {each: sql for each in needed if (sql := privileges.take_back_sql(each, each.name in indexed))}
         handed = [self.hand_over_sql(each) for each in (*entries, *taken)]
         self._commit([*taken.values(), *map(self._without_domain_checks, entries, scripts), *handed, *disarm, insert])
         self._loaded |= loaded

@@ -34,7 +34,8 @@ from nodes.postgres.creation import (
 from nodes.postgres.database import EmbeddedDatabase, ObjectNames
 from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
-from nodes.postgres.rewriting import ddl_time_literals, script_with_calls, with_calls
+from nodes.postgres.reloading import refuse_unloadable
+from nodes.postgres.rewriting import ddl_time_literals, with_calls
 from nodes.postgres.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.worker import process, with_database
 from nodes.sql import text
@@ -65,7 +66,6 @@ from nodes.sql.schema import (
     SEQUENCE,
     TABLE,
     TYPE,
-    VIEW,
     DatabaseDef,
     IndexDef,
     Locale,
@@ -192,6 +192,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         built_in = grants.changed_built_ins(database, self.request.statements)
         built_in += public_schema.changed_entry(database, dry_run)
         plan = plan_change(self.request, database.entries, dry_run, database, built_in)
+        if not self.request.is_restore:
+            refuse_unloadable(database, dry_run)
         plan.fill, plan.warnings = fill, database.connection.warnings
         return plan
 
@@ -225,12 +227,6 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             _refuse_code_in_loading(database, [id for id, each in after.items() if each != before.get(id)])
         if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY and each != before.get(id)]):
             database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
-        for view in (
-            each
-            for id, each in after.items()
-            if (each.kind == VIEW or each.query) and each != before.get(id) and not is_restore
-        ):
-            _refuse_unreadable(database, view)
         return DryRun(self.request.statements, before, after, shard_by, is_restore)
 
 
@@ -263,21 +259,6 @@ def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
         database.connection.run(f"CALL txstore_fold_constants('{{{','.join(ids)}}}')")
     finally:
         database.connection.sandbox = Sandbox()
-
-
-def _refuse_unreadable(database: EmbeddedDatabase, view: PgObject) -> None:
-    """PostgreSQL prints a few views in a form that it does not accept. No embedded database could load or drop such a
-    view."""
-    script = script_with_calls(view.script).replace("CREATE", "CREATE OR REPLACE", 1)
-    if view.query:
-        script = f"CREATE VIEW {view.sql_name[: tokenize(view.sql_name)[-1].start]}txstore_trial AS {view.query}"
-    try:
-        with suppress(ConstraintViolation):  # loading does not validate a constant by its domain
-            database.connection.run(f"SAVEPOINT trial; {script}")
-    except BadRequest as error:
-        message = f'the view "{view.short_name}", because PostgreSQL cannot read its own text of it ({error})'
-        raise NotSupported(f"{message}: write it differently, for example CYCLE without TO and DEFAULT") from None
-    database.connection.run("ROLLBACK TO trial")
 
 
 def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:

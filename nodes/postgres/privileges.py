@@ -52,10 +52,10 @@ def hand_over_sql(entry: TableDef, privileges: Privileges, is_for_tools: bool) -
     return f"{_set_sql(entry, as_json(privileges))}; {'' if is_for_tools else _grant_sql(entry)}"
 
 
-def take_back_sql(entry: TableDef) -> str:
+def take_back_sql(entry: TableDef, is_indexed: bool) -> str:
     """Returns the statement that lets the login create what depends on a loaded entry, or "". A table must have the
-    owner of its own sequences."""
-    if entry.kind == SEQUENCE:
+    owner of its own sequences. An index is built as its table's owner, who may have lost a function by now."""
+    if entry.kind == SEQUENCE or is_indexed:
         return _set_sql(entry, "pg_catalog.format('[%s, null, [], []]', 'txstore'::regrole::oid)::jsonb")
     return _grant_sql(entry)
 

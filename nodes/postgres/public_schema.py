@@ -36,10 +36,11 @@ def action_of(sql: str) -> str:
 
 
 def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
-    """Returns the short names of what a drop may take along. No entry depends on that of the schema public."""
+    """Returns the short names and kinds of what a drop may take along. No entry depends on the schema public."""
     found = entries.by_name.values() if action_of(statements[0]) == "drop" else ()
     own = [each for each in found if each.kind not in (SCHEMA, *SHARED_KINDS) and not each.job_id]
-    return {each.short_name for each in own if not _is_reserved([each.name, *each.depends_on[:1]], each.kind)}
+    own = [each for each in own if not _is_reserved([each.name, *each.depends_on[:1]], each.kind)]
+    return {word for each in own for word in (each.short_name, each.kind)}
 
 
 def _is_reserved(names: Sequence[str], kind: str) -> bool:

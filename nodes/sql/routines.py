@@ -5,6 +5,7 @@ PostgreSQL does not record what a body needs, so every word in it counts as a na
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from functools import lru_cache
 
@@ -15,13 +16,22 @@ from txstore.protocol.lexer import tokenize
 
 _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_violation", "foreign_key_violation",
              "exclusion_violation"}  # fmt: skip
+_OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
 
 @lru_cache(maxsize=1_000)
 def names_in(code: str) -> frozenset[str]:
-    bodies = [code[each.start : each.end].split("$", 2)[-1] for each in tokenize(code) if each.text[0] == "$"]
-    return frozenset().union(*map(identifiers_in, [code, *[each.rsplit("$", 2)[0] for each in bodies]]))
+    return frozenset().union(*map(identifiers_in, [code, *_bodies(code)]))
+
+
+def _bodies(code: str) -> list[str]:
+    return [code[it.start : it.end].split("$", 2)[-1].rsplit("$", 2)[0] for it in tokenize(code) if it.text[0] == "$"]
+
+
+def unrecorded_names(script: str) -> set[str]:
+    """Returns the names in a routine's script that neither follow a rename nor prevent a drop."""
+    return set[str]().union(*map(identifiers_in, [*_bodies(script), *_OWN_PATH.findall(script)]))
 
 
 def named_by(entries: Catalog, entry: TableDef) -> list[TableDef]:

@@ -43,6 +43,8 @@ SCRIPTS = {
         CREATE VIEW implied AS TABLE own; TABLE implied
         B TABLE implied -- fails
         CREATE TABLE own AS SELECT 7; SET search_path = public, pg_temp; TABLE own; RESET search_path
+        CREATE EXTENSION fuzzystrmatch
+        B SELECT soundex('a'); DROP EXTENSION fuzzystrmatch
         DISCARD ALL
         TABLE seen -- fails
         SET search_path = pg_temp; CREATE TABLE seen (); TABLE pg_temp.seen

@@ -22,6 +22,7 @@ LONG_SCRIPTS = (
     "sandbox",
     "routine_definitions",
     "routine_surroundings",
+    "reloading",
     "inline",
     "names",
     "extensions",

@@ -531,6 +531,8 @@ CREATE FUNCTION pg_catalog.txstore_needs(id oid) RETURNS json STABLE LANGUAGE pl
     SELECT coalesce(json_agg(DISTINCT needed::int8), '[]') FROM own, LATERAL (
         SELECT refobjid FROM pg_depend WHERE classid = own.class AND objid = own.id AND deptype IN ('n', 'i')
             AND refobjid >= 16384
+        UNION SELECT conindid FROM pg_depend JOIN pg_constraint AS c ON c.oid = refobjid  -- ON CONFLICT ON CONSTRAINT
+        WHERE own.class = 'pg_proc'::regclass AND classid = own.class AND objid = own.id AND contype IN ('u', 'x')
         UNION SELECT objid FROM pg_depend JOIN pg_sequence ON seqrelid = objid  -- the table's script says OWNED BY
         WHERE refclassid = own.class AND refobjid = own.id AND deptype = 'a') AS found (refobjid),
         unnest(ARRAY[refobjid] || (SELECT ARRAY[typrelid, typelem, (SELECT typrelid FROM pg_type AS e

@@ -35,7 +35,7 @@ DECLARE name text := txstore_routine_name(id) || txstore_arguments(id); BEGIN RE
             || txstore_comment('ROUTINE ' || name, obj_description(id, 'pg_proc')),
         'overloads', EXISTS (SELECT FROM pg_proc AS o WHERE proname = p.proname
             AND (oid < 16384 OR oid IN (SELECT m.id FROM txstore_members AS m))),
-        'body', concat(provolatile, proisstrict, proconfig, prosrc, pg_get_function_sqlbody(id)))
+        'body', concat(provolatile, proisstrict, proconfig, prosrc, pg_get_function_sqlbody(id), pg_get_expr(proargdefaults, 0)))
     FROM pg_proc AS p WHERE oid = id); END $$;
 
 CREATE FUNCTION pg_catalog.txstore_describe_trigger(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (

@@ -13,6 +13,13 @@ DO $$ DECLARE source text := (SELECT setting || '/extension' FROM pg_config WHER
     END IF;
 END $$;
 
+-- Until its library is loaded, only a superuser may create or call a function that sets one of its thresholds.
+DO $$ BEGIN
+    IF 'pg_trgm' IN (SELECT name FROM txstore_real_pg_available_extensions()) THEN
+        ALTER ROLE txstore SET session_preload_libraries = pg_trgm;
+    END IF;
+END $$;
+
 DO $$ DECLARE name text; BEGIN
     FOREACH name IN ARRAY '{pg_available_extensions, pg_available_extension_versions}'::text[] LOOP
         EXECUTE format('CREATE OR REPLACE FUNCTION pg_catalog.%1$s(%2$s) RETURNS SETOF record STABLE LANGUAGE sql
@@ -138,6 +145,8 @@ IF kind = 'extension' THEN
     SELECT 'SCHEMA ' || extnamespace::regnamespace, CASE
         WHEN extname <> ALL(txstore_extensions())
             THEN format('the extension %s: pg_available_extensions lists the supported ones', sql_name)
+        WHEN extnamespace < 16384 AND extnamespace::regnamespace::text <> 'public'  -- our routines would see its operators
+            THEN format('an extension in the schema %s: choose another one', extnamespace::regnamespace)
         WHEN extversion <> 'missing' AND extversion <> default_version THEN 'an older VERSION of an extension' END
     INTO definition, refused FROM pg_extension LEFT JOIN pg_available_extensions AS a ON a.name = extname WHERE oid = id;
 ELSIF kind = 'collation' THEN
@@ -155,6 +164,9 @@ ELSE
         FROM pg_ts_config_map WHERE mapcfg = id GROUP BY 1) AS m (tokid, dictionaries) USING (tokid);
 END IF;
 RETURN json_build_object('sql_name', sql_name, 'refused', coalesce(refused, ''),
+    'members', ARRAY(SELECT proname FROM pg_depend JOIN pg_proc AS p ON p.oid = objid
+        WHERE refclassid = class AND refobjid = id AND deptype = 'e'
+            AND NOT EXISTS (SELECT FROM pg_proc WHERE proname = p.proname AND oid < 16384) ORDER BY 1),
     'needs', ARRAY(SELECT refobjid::int8 FROM pg_depend WHERE classid = class AND objid = id ORDER BY 1),
     'script', format('CREATE %1$s %2$s %3$s; COMMENT ON %1$s %2$s IS %4$L', upper(kind COLLATE "C"), sql_name, definition,
         obj_description(id, class::text::name)));

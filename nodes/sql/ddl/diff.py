@@ -25,6 +25,7 @@ _NAMES_OBJECTS = re.compile(
     r"'::reg(class|type|namespace|collation|config|dictionary)\[\]"
 )  # PostgreSQL does not record what such a value needs
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
+_NEVER_COMPUTED_WITH = (schema.TABLE, schema.VIEW, schema.INDEX, schema.SEQUENCE, schema.FOREIGN_KEY, schema.TRIGGER)
 
 MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
 MAX_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
@@ -81,22 +82,25 @@ class SchemaDiff:
 
     def _refuse_changed_results(self, entries: Catalog) -> None:
         """Loading a row computes its generated columns and index keys again, and must get the stored values."""
-        changed = {id: old for id, old in self.before.items() if old.body and self.after.get(id) != old}
-        if not changed:
+        if not entries.has_code:
+            return
+        pairs = [(self.before.get(id), self.after.get(id)) for id in self.before | self.after]
+        changed = [(old, new) for old, new in pairs if old and old != new and old.kind not in _NEVER_COMPUTED_WITH]
+        added = [new for old, new in pairs if new and new.body and (old is None or old.name != new.name)]
+        taken = {each.short_name for each in self.before.values() if each.body}
+        overloads = [] if self._is_restore else [each for each in added if each.overloads or each.short_name in taken]
+        if not changed and not overloads:
             return
         replaced = {each.name for each in self.old.values()}
         remaining = Catalog(0, [*[e for e in entries.by_name.values() if e.name not in replaced], *self.new.values()])
-        used = routines.with_stored_results(remaining)
-        for id, old in changed.items():
-            new = self.after.get(id)
-            is_named = any(
-                old.short_name in routines.names_in(each.script) for each in used if each.short_name != old.short_name
-            )
-            is_lost = is_named and (new is None or new.name != old.name)
-            if is_lost or (new is not None and new.body != old.body and self.new[id] in used):
-                raise NotSupported(
-                    f"changing {old.sql_name} while an index or a generated column uses it: drop that first"
-                )
+        remaining.database = entries.database
+        for routine in routines.with_stored_results(remaining):
+            names = routines.unrecorded_names(routine.script)
+            named = {each.name for catalog in (entries, remaining) for each in catalog.mentioned(names)}
+            found = [old for old, new in changed if _changes_results(routine, names, old.name in named, old, new)]
+            for each in found + [each for each in overloads if each.name in named]:
+                message = f"changing {each.sql_name} while an index or a generated column uses {routine.sql_name}"
+                raise NotSupported(f"{message}: drop that first")
 
     def of_kind(self, kind: str, table: str = "") -> list[str]:
         return [id for id in (self._parts.get(table, []) if table else self.after) if self.after[id].kind == kind]
@@ -290,6 +294,17 @@ class SchemaDiff:
             obj, schema.SequenceDef(state.last_value, increment, min_value, max_value, cache, state.is_called)
         )
         return replace(entry, columns=old.columns if old else sequences.COLUMNS)
+
+
+def _changes_results(
+    routine: schema.TableDef, names: set[str], is_named: bool, old: PgObject, new: PgObject | None
+) -> bool:
+    """`names` are those in the routine's body."""
+    if new is not None and new.name == routine.name and new.body != old.body:
+        return True
+    if new is None or new.name != old.name:
+        return is_named or not names.isdisjoint(old.members)
+    return any(schema.literal(label) in routine.script for _, label in old.labels.items() - new.labels.items())
 
 
 def _renames_label(old: PgObject, new: PgObject) -> bool:

@@ -133,6 +133,8 @@ class PgObject(msgspec.Struct):
     # functions; see `txstore_describe_routine`
     body: str = ""
     overloads: bool = False  # a built-in function or one of an extension has its name
+    # extensions: the names of their functions that are not built in
+    members: list[str] = []
     # sequences
     seq_options: list[int] = msgspec.field(default_factory=list, name="counter")
     restart: int | None = None

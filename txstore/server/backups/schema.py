@@ -7,7 +7,7 @@ from graphlib import TopologicalSorter
 from psycopg.sql import Identifier
 
 from txstore.protocol import temporary
-from txstore.protocol.lexer import split_statements, tokenize
+from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
 from txstore.protocol.roles import NO_GRANTS, SET_PRIVILEGES, system_statement
 from txstore.protocol.versions import DefinitionVersion
@@ -27,6 +27,8 @@ _INTERNAL_TABLES = (
     "txstore_system_host",
     "txstore_system_roles",  # the servers derive it from the users
 )
+_COMPUTING = (FUNCTION, "aggregate", "type", "domain", "collation", "text search")
+_WORD = re.compile(r"\w+")
 MAX_STATEMENTS = 500  # in one request; a wide table may have more comments
 
 Requests = list[list[str]]
@@ -72,20 +74,17 @@ def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
     while pending:
         if (each := pending.pop()).name not in needed:
             needed.add(each.name)
-            pending += [by_name[other] for other in each.needs if other in by_name] + _called_by(each, definitions)
+            pending += [by_name[other] for other in each.needs if other in by_name] + _named_by(each, definitions)
     return [each for each in definitions if each.name in needed]
 
 
-def _called_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[SchemaObject]:
-    """Returns the functions whose names are in the body of another one. PostgreSQL does not record these."""
+def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[SchemaObject]:
+    """Returns what the body of a function may compute with. PostgreSQL does not record that."""
     if caller.kind != FUNCTION:
         return []
-    names = {each.name: re.escape(tokenize(each.sql_name)[2].text) for each in definitions if each.kind == FUNCTION}
-    return [
-        each
-        for each in definitions
-        if each.name in names and re.search(rf'(?<!\w){names[each.name]}"?\s*\(', caller.script, re.I)
-    ]
+    words = {"public", *_WORD.findall(caller.script.lower())}
+    named = [it for it in definitions if words.issuperset(_WORD.findall(it.sql_name.partition("(")[0].lower()))]
+    return [it for it in named if it.kind.startswith(_COMPUTING)] + [it for it in definitions if it.kind == "extension"]
 
 
 def catalog_after(

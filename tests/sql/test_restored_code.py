@@ -1,0 +1,64 @@
+"""Tests that databases with functions and extensions stay usable after drops, copies and restores."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.backups import back_up, restore_from
+from tests.support.waiting import eventually
+from txstore.protocol import temporary
+from txstore.protocol.requests import Request, Statement, StatementContext
+from txstore.server.backups.targets import Target
+
+pytestmark = pytest.mark.long
+
+SCHEMA = """CREATE EXTENSION citext
+CREATE FUNCTION helper(a text) RETURNS text IMMUTABLE RETURN a
+CREATE FUNCTION folded(a text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT public.helper(a::public.citext)'
+CREATE TABLE words (word text)
+CREATE FUNCTION put() RETURNS void BEGIN ATOMIC END
+ALTER TABLE words ADD CONSTRAINT once UNIQUE (word)
+CREATE OR REPLACE FUNCTION put() RETURNS void BEGIN ATOMIC \
+    INSERT INTO words VALUES ('a') ON CONFLICT ON CONSTRAINT once DO NOTHING; END
+CREATE INDEX ON words (folded(word))
+INSERT INTO words VALUES ('b')
+CREATE SCHEMA other
+CREATE TABLE other.kept AS SELECT 1 AS n, 'a'::citext"""
+
+
+@pytest.fixture
+def client(store):
+    store.execute("CREATE DATABASE one")
+    yield store.client
+    for name in ("one", "two"):
+        store.execute(f"DROP DATABASE IF EXISTS {name}")
+
+
+def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_path):
+    one = client.in_database("one")
+    for sql in SCHEMA.splitlines():
+        one.execute(sql, timeout=60)
+    archive = back_up(client, tmp_path)
+    for sql in ("DROP SCHEMA public CASCADE", "CREATE SCHEMA public"):
+        one.execute(sql, timeout=60)
+    assert one.execute("TABLE other.kept", timeout=60).rows == [[1]]
+    assert restore_from(client, archive, Target(table="words", database="one"), "words") == (1, 1)
+    assert restore_from(client, archive, Target(database="one"), "two") == (2, 2)
+
+
+def test_the_temporary_schemas_of_a_renamed_database_are_swept(client):
+    client.execute("ALTER DATABASE one RENAME TO two", timeout=60)
+    schema = f"{temporary.ALIAS}{3:018}"
+    context = StatementContext(database="two", search_path=(schema, "public"), temp_schema=schema)
+    client.submit(Request([Statement("CREATE TEMP TABLE scratch ()", context=context)], 60_000))
+    eventually(lambda: not any(temporary.schema_of(each.name) for each in client.definitions()))
+
+
+def test_a_table_stays_readable_when_its_owner_loses_the_function_of_an_index(store):
+    store.execute("CREATE FUNCTION positive(a int) RETURNS bool IMMUTABLE RETURN a > 0")
+    store.execute("CREATE TABLE owned (a serial)")
+    store.execute("CREATE INDEX ON owned (a) WHERE positive(a)")
+    store.execute("ALTER TABLE owned OWNER TO txstore_orphan")
+    store.execute("REVOKE EXECUTE ON FUNCTION positive FROM PUBLIC")
+    store.execute("SELECT positive(1)")
+    assert store.execute("SELECT rank() OVER () FROM owned").rows == []
