@@ -153,7 +153,8 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     if len(selected) > MAX_TOKENS:
         raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if is_local else 'parameter marks'}")
     rebased = tuple([Token(word, first - start, end - start) for word, first, end in selected])
-    placeholders = tuple([each for each in rebased if _PARAMETER.fullmatch(each.text) and keywords[0] != "prepare"])
+    has_arguments = keywords[0] == "prepare" or tag in ("CREATE FUNCTION", "CREATE PROCEDURE")
+    placeholders = tuple([each for each in rebased if _PARAMETER.fullmatch(each.text) and not has_arguments])
     reads_catalogs, returns_rows = bool(_CATALOG.search(sql)), tag in ("SELECT", "CALL") or "returning" in keywords
     found = SqlCommand(
         sql, offset + start, kind, tag, placeholders, rebased if is_local else (), reads_catalogs, returns_rows
