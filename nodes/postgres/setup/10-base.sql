@@ -516,7 +516,9 @@ CREATE FUNCTION pg_catalog.txstore_enum(id regtype) RETURNS text STABLE LANGUAGE
 -- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
 CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
     EXECUTE format('SELECT pg_typeof((SELECT %s FROM %s LIMIT 0))', pg_get_indexdef(id, n, false),
-        (SELECT indrelid::regclass FROM pg_index WHERE indexrelid = id)) INTO type;
+        (SELECT CASE WHEN relispopulated THEN oid::regclass::text  -- an unfilled materialized view cannot be read
+            ELSE format('unnest(NULL::%s[]) AS %I', reltype::regtype, relname) END
+        FROM pg_index JOIN pg_class ON oid = indrelid WHERE indexrelid = id)) INTO type;
 END $$;
 
 -- Returns the ids of the objects that must exist before this one.

@@ -47,3 +47,9 @@ SELECT relkind::text, obj_description(oid) FROM pg_class WHERE relname = 'totals
 DROP MATERIALIZED VIEW totals -- fails
 DROP TABLE src CASCADE
 TABLE docs -- fails
+-- A dump creates the indexes before it fills the view.
+CREATE MATERIALIZED VIEW lowered AS SELECT 'A' AS word WITH NO DATA
+CREATE UNIQUE INDEX ON lowered (lower(word))
+REFRESH MATERIALIZED VIEW lowered
+REFRESH MATERIALIZED VIEW lowered
+SELECT * FROM lowered WHERE lower(word) = 'a'
