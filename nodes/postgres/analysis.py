@@ -83,7 +83,7 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
 
 def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
     stmt = with_temp_schema(text.read(sql, style), database.context)
-    if stmt.kind == DDL and "$" in sql and (creation := read_creation(stmt)).parameter_count:
+    if stmt.kind == DDL and (creation := read_creation(stmt)).parameter_count:
         source = _analyse(database, creation.query, text.NUMBERED, False, now_us)
         return Plan(DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
     if stmt.kind != text.QUERY:

@@ -29,11 +29,15 @@ from txstore.server.pgwire import admin_client
 pytestmark = pytest.mark.django_db
 SCHEMA = """CREATE TABLE owners (id INT PRIMARY KEY, email TEXT UNIQUE, city TEXT);
     CREATE TABLE pets (id INT PRIMARY KEY, owner INT REFERENCES owners); CREATE INDEX by_owner ON pets (owner)"""
+# The nodes know users by their ids. So this process and the servers give these the same ones, after the admin's.
+USERS = {"may": "", "may-read": "readers", "may-read-write": "writers", "may-read-operate": "readers"}
 
 
 @pytest.fixture(scope="module")
 def cluster(server: SqlServer) -> Iterator[Cluster]:
     with server.connect() as connection, server.cluster.client() as client:
+        for name, group in USERS.items():
+            connection.execute(f'CREATE USER "{name}" {group and "IN ROLE"} {group}')
         connection.execute(SCHEMA)
         connection.execute("INSERT INTO owners SELECT n, 'mail' || n, '<b>' FROM generate_series(1, 500) n")
         yield client
@@ -50,7 +54,8 @@ def url(server: SqlServer, cluster: Cluster, settings: Any, monkeypatch: pytest.
 
 
 def staff(*permissions: str, **options: bool) -> Client:
-    user, _ = User.objects.get_or_create(username="-".join(["may", *permissions]), is_staff=True)
+    name = "-".join(["may", *permissions])
+    user, _ = User.objects.get_or_create(pk=2 + list(USERS).index(name), username=name, is_staff=True)
     user.user_permissions.set(Permission.objects.filter(codename__in=permissions))
     client = Client(**options)
     client.force_login(user)

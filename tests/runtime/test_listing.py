@@ -37,6 +37,9 @@ class Tables:
         ]
         return [SYSTEM_TABLE, *user_tables]
 
+    def table_named(self, name: str) -> TableDef | None:
+        return next((each for each in self.tables() if each.name == name), None)
+
 
 class FakeHost:
     """A fake node in a cluster of three."""

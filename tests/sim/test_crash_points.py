@@ -147,12 +147,15 @@ def transfer(fail_at: int, fail: Failure) -> int:
         shards = simulation.shards
         source = 0
         target = next(a for a in range(ACCOUNTS) if shard_of(a, shards) != shard_of(source, shards))
+        moves = [("add", [source, -1]), ("add", [target, 1])]
+        simulation._until_committed(moves, NODES[0])  # so the next one does not spend its time waiting for a plan
+        simulation.cluster.run(120 * MS)
         steps = CrashPoints(
             simulation.cluster, fail_at, 120 * MS, fail
         )  # without a crash, all nodes finish in this time
         steps.watch_syncs()
         steps.watch_frames()
-        request = simulation.submit([("add", [source, -1]), ("add", [target, 1])], NODES[0], timeout_ms=3_000)
+        request = simulation.submit(moves, NODES[0], timeout_ms=3_000)
         settle(simulation)
         assert fail_at or isinstance(request.response, Reply), "the transfer failed without any fault"
         return steps.count

@@ -28,7 +28,7 @@ def test_the_examples_run(store):
 
 
 def test_statements_about_a_session_are_refused_without_one(store):
-    assert {store.query(sql).error for sql in ("SET TIME ZONE 'CET'", "BEGIN")} == {REFUSED}
+    assert {store.query(sql).error for sql in ("SET TIME ZONE 'CET'", "START TRANSACTION")} == {REFUSED}
 
 
 def documented_number(pattern):

@@ -189,7 +189,8 @@ def test_creating_a_table_reaches_the_catalog_and_every_shard(ledger):
     for (part,) in parts.values():
         assert {entry.name for entry in part.ddl.put} == {"more", "more_pkey"}
         entries, names = [(entry.id, "X") for entry in part.ddl.put], [(1, "IX"), (1, "X"), (1, "X")]
-        assert [(lock.table, lock.mode) for lock in part.locks] == entries + names
+        namespace = [(1, "S")]  # keeps the database from being dropped
+        assert [(lock.table, lock.mode) for lock in part.locks] == entries + names + namespace
 
 
 def test_a_select_without_table_asks_one_shard_and_locks_nothing(ledger):
