@@ -20,6 +20,7 @@ from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql, leave_sql
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes
+from nodes.postgres.nested_privileges import NestedPrivileges
 from nodes.postgres.recorder import NEXTVAL, SETVAL, BlockRecorder, EventRecorder, Recorder
 from nodes.postgres.sandbox import Sandbox, relations_in
 from nodes.postgres.spilled import EvaluateSpilled, SpilledEvaluation
@@ -42,7 +43,6 @@ from txstore.protocol.limits import MAX_ROW_BYTES
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
-_SELECT = "2"  # PostgreSQL's AclMode
 _COMPUTES_NAME = re.compile(
     r"\b(?:nextval|setval|currval|set_config)\s*\(\s*+(?!'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
 )
@@ -59,6 +59,7 @@ class Discovery(msgspec.Struct, array_like=True):
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
     peeked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
+    probed: set[str] = set()  # see nested_privileges.py
     peeks_all: bool = False
     reads_whole_tables: bool = False
     is_replayed: bool = False  # the last run of the block has changed the schema
@@ -182,6 +183,9 @@ class _Run(Evaluation):
             script.append(f"CALL txstore_queue_events({_ids(list({each[0] for each in events}))}, {encoded})")
         if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
             script.append(f"CALL txstore_make_immediate({_ids(immediate)})")
+        if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
+            script.append(f"CALL txstore_probe({_ids(probed)})")
+            self._database.count_dead_entries(len(probed))
         return "; ".join([*script, super()._session_sql()])
 
     def _firing_sql(self) -> str:
@@ -307,17 +311,15 @@ class _Dependencies:
 
     def add(self, locked_ids: list[str], before: list[Result]) -> None:
         planner, outcome, discovery = self._planner, self._outcome, self._discovery
-        statements, versions = self._statements(), self._versions()
+        assumed = _assumptions(self._plan, discovery)
+        statements, versions = self._permitted(self._statements()), self._versions()
         planner.known, planner.peeks_all = set(discovery.known), discovery.peeks_all
         planner.versions = None if versions is None else {at: [e.row for e in each] for at, each in versions.items()}
         planner.add_writes([statement for statement, _ in statements])
-        if not self._database.is_admin:
-            self._refuse_caught_denials([statement for statement, _ in statements])
         for statement, executions in statements:
             planner.add_scans(statement, None if discovery.reads_whole_tables else executions)
         planner.finish()
         self._add_sequences(locked_ids)
-        assumed = _assumptions(self._plan, discovery)
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
         discovery.is_replayed = self._recorder.changes_schema
         self._add_conflicts(versions, before)
@@ -339,25 +341,12 @@ class _Dependencies:
                 plans.pop()
         return [(tree.parse(printed, is_wrapped=False), executions) for printed, executions in plans]
 
-    def _refuse_caught_denials(self, statements: list[Node]) -> None:
-        """No report tells whether a handler has caught a denial. So one of the roles as which the code may have run
-        must have a privilege on each table. PostgreSQL carries out a foreign key as the owner of its table."""
-        database, plan = self._database, self._planner.plan
-        ids = {each.name: id for id, each in database.objects().items()}
-        functions = _ids([*self._recorder.functions, *[ids[each.name] for each in self._code]])
-        infos = [
-            each for statement in statements for each in statement["permInfos"] or () if each["checkAsUser"] == "0"
-        ]
-        wanted = {
-            (each["relid"], each["requiredPerms"] != _SELECT): None
-            for each in infos
-            if database.entry_of(each["relid"])
-        }
-        roles = ", ".join({quote_literal(each.role) for each in self._discovery.events})
-        arguments = [_ids([id for id, _ in wanted]), _ids([str(writes) for _, writes in wanted]), functions]
-        query = f"SELECT txstore_denied({plan.context.role_id}, ARRAY[{roles}]::name[], {', '.join(arguments)})"
-        if wanted and (denied := database.connection.rows(query)[0][0]):
-            raise NotSupported(f"an exception handler for a missing privilege on {denied}: use has_table_privilege")
+    def _permitted(self, statements: list[tuple[Node, Executions]]) -> list[tuple[Node, Executions]]:
+        if self._database.is_admin:
+            return statements
+        privileges = NestedPrivileges(self._database, self._recorder, [each for each, _ in statements])
+        count, self._discovery.probed = privileges.check(self._discovery.probed, self._outcome.has_timed_out)
+        return statements[:count]
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
         """Returns None if they are unknown. A row may be unreadable, because it has not passed all checks yet."""
@@ -429,7 +418,14 @@ class _Dependencies:
 
 def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
     """Returns what a run must know before it begins."""
-    return plan.written, plan.sequences, plan.sets_sequences, discovery.exact_keys, discovery.is_replayed
+    return (
+        plan.written,
+        plan.sequences,
+        plan.sets_sequences,
+        discovery.exact_keys,
+        discovery.probed,
+        discovery.is_replayed,
+    )
 
 
 class _Records:

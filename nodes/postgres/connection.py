@@ -1,7 +1,8 @@
 """Connects to the embedded PostgreSQL, and turns its errors into ours.
 
 Two sessions that fill the same row into one table would block each other. So each connection has a database of its own,
-which outlives it and serves the next one.
+which outlives it and serves the next one. But a rollback does not undo everything, such as setval. So the database is
+dropped if code has run there that the sandbox has refused, or has not seen to its end.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ CONNECT_S, RETRY_S = 60.0, 0.01
 SUPERUSER = "txstore_superuser"
 CHUNK_ROWS = 100
 MAX_WARNINGS = 100
+DROP_TIMEOUT_MS = 2_000
 SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
 FIRST_USER_ID = sandbox.FIRST_USER_ID
 MAX_DATABASES = 48  # beyond this many, unused ones are dropped; an empty one takes 8 MB of disk
@@ -64,6 +66,7 @@ _DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_fi
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
 _NOT_GRANTED = ("01006", "01007")
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")
+_USED, _TAINTED = 1, 2  # bits in the size of a slot's file: its database must be shrunk, or dropped
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
 _DETAILS = {
     "more": DiagnosticField.MESSAGE_DETAIL,
@@ -176,7 +179,7 @@ class PostgresConnection:
 
     def run(self, script: str, copies: Sequence[CopyData] = ()) -> list[Result]:
         """Runs our own statements. Each COPY gets the next of `copies`. Returns the results that have columns."""
-        self.send(script)
+        self._begin(self._connection.send_query, script.encode())
         return [result for result in self._results(iter(copies)) if result.status == ExecStatus.TUPLES_OK]
 
     def rows(self, query: str) -> list[list[str]]:
@@ -184,8 +187,8 @@ class PostgresConnection:
         return [[(cell or b"").decode() for cell in row] for row in cells(self.run(query)[-1])]
 
     def send(self, script: str) -> None:
-        """Sends statements without waiting. The next call skips their results."""
-        self._begin(self._connection.send_query, script.encode())
+        """Sends statements that run no code of users, without waiting. The next call skips their results."""
+        self._begin(self._connection.send_query, script.encode(), may_run_code=False)
 
     def describe(self, sql: str) -> Result:
         """Has PostgreSQL analyse a client's statement, and returns the types of its parameters and its columns."""
@@ -234,8 +237,10 @@ class PostgresConnection:
         except (OSError, psutil.Error):
             return False
 
-    def _begin(self, send: object, *arguments: object) -> None:
+    def _begin(self, send: object, *arguments: object, may_run_code: bool = True) -> None:
         self._check_sandbox()
+        if may_run_code:
+            self._mark(_USED | _TAINTED)  # in advance, because the worker may be killed
         try:
             while self._connection.get_result() is not None:
                 pass
@@ -243,6 +248,10 @@ class PostgresConnection:
             send(*arguments)  # type: ignore[operator]
         except psycopg.OperationalError as error:
             raise _lost() from error
+
+    def _mark(self, state: int) -> None:
+        if self.is_watched and self.is_open and not self._refusal:
+            self._slot.truncate(state)
 
     def _results(self, copies: Iterator[CopyData] | None = None) -> Iterator[Result]:
         failure = None
@@ -258,6 +267,7 @@ class PostgresConnection:
                     yield result
         except psycopg.OperationalError as error:
             raise _lost() from error
+        self._mark(_USED)
         if failure is not None:
             raise explained(_error_of(failure, self.routines), self.missing_extensions) if self.is_open else _lost()
 
@@ -360,13 +370,16 @@ def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[I
     if dbname == CACHE_DATABASE:
         return io.StringIO(), _open_cache(socket_dir, suffix, locale)
     for slot, database in [_slot(socket_dir, dbname + suffix)] if dbname else _free_slots(socket_dir, suffix):
+        if _state_of(slot) & _TAINTED and not drop_database(socket_dir, database):
+            slot.close()
+            continue
         connection = _connect(socket_dir, "txstore", database)
         if b"does not exist" in connection.error_message:
             _create(socket_dir, database, locale)
             connection = _connect(socket_dir, "txstore", database)
         claimed = _claim(connection)
         if claimed:
-            slot.truncate(1)  # `shrink_abandoned` looks for this mark
+            slot.truncate(_USED)
             return slot, connection
         reason = connection.error_message.decode(errors="replace")
         connection.finish()
@@ -403,10 +416,14 @@ def shrink_abandoned(socket_dir: Path) -> None:
     A database that cannot be reached yet keeps its mark for the next call."""
     for path in socket_dir.glob("worker*"):
         with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
-            if slot.tell():
+            if _state_of(slot) & _USED:
                 fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if _shrink(socket_dir, path.name):
-                    slot.truncate(0)
+                    slot.truncate(_state_of(slot) & _TAINTED)
+
+
+def _state_of(slot: IO[str]) -> int:
+    return os.fstat(slot.fileno()).st_size
 
 
 def _shrink(socket_dir: Path, database: str) -> bool:
@@ -467,10 +484,12 @@ def _create(socket_dir: Path, database: str, locale: Locale, options: str = "") 
         connection.exec_(f"UPDATE txstore_real_pg_database SET {columns} WHERE datname = 'unfinished'".encode())
 
 
-def drop_database(socket_dir: Path, database: str) -> None:
-    """Tries to drop a database that has no slot."""
+def drop_database(socket_dir: Path, database: str) -> bool:
+    """Returns whether it is gone. PostgreSQL waits for all its processes, of which one may be stuck."""
     with _in_template(socket_dir) as connection:
-        connection.exec_(f"DROP DATABASE IF EXISTS {database} (FORCE)".encode())
+        connection.exec_(f"SET statement_timeout = {DROP_TIMEOUT_MS}".encode())
+        return connection.exec_(f"DROP DATABASE IF EXISTS {database} (FORCE)".encode()).status == ExecStatus.COMMAND_OK
+    return False
 
 
 def _drop_unused(socket_dir: Path, connection: pq.abc.PGconn) -> None:

@@ -334,6 +334,8 @@ class EmbeddedDatabase:
             return ""
         if entry.kind in ROUTINES:
             script = entry.script if self._is_for_tools else adapted_function(entry.script)
+            if self.connection.database.startswith(CACHE_DATABASE):
+                script += f"; CALL txstore_disable_routine({quote_literal(entry.sql_name)})"
             return f"SET LOCAL check_function_bodies = off; {script}"
         if entry.kind == EXTENSION:
             return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
@@ -387,7 +389,7 @@ class EmbeddedDatabase:
         if self._dead_entries > MAX_DEAD_ENTRIES:
             self._dead_entries = 0
             self._is_vacuuming = True
-            self.connection.send(f"VACUUM {_CATALOGS}, pg_proc, txstore_loaded")
+            self.connection.send(f"VACUUM {_CATALOGS}, pg_proc, pg_statistic_ext, txstore_loaded")
 
     def count_dead_entries(self, count: int) -> None:
         """Call it for changes of PostgreSQL's catalogs that will be rolled back."""

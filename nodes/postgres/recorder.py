@@ -23,6 +23,7 @@ MAX_VERSIONS, MAX_VERSION_BYTES = 20_000, 16 << 20
 MAX_NOTICE_BYTES = 256 << 10
 
 _VERSION, _STATEMENT, _EVENT = "TX002", "TX003", "TX004"  # see setup/40-routines.sql
+_PROBE = "TX010"  # see setup/42-probes.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
@@ -41,6 +42,9 @@ class Recorder(Sandbox):
     def __init__(self) -> None:
         self.plans: dict[str, dict[tuple[str, ...], None] | None] = {}
         self.is_last_plan_new = False
+        self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
+        self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
+        self._planning: dict[int, str] = {}  # roles by the length of the stack, because the planner may call code
         self.functions: set[str] = set()
         self.physical: set[str] = set()
         self.versions: list[tuple[str, str]] | None = []
@@ -65,6 +69,7 @@ class Recorder(Sandbox):
         shape = _ESTIMATE.sub("", _VALUE.sub(":constvalue 1 [ 0 ]", tree))
         self.is_last_plan_new = shape not in self.plans
         self._bytes += len(shape) if self.is_last_plan_new else 0
+        self.planners.setdefault(shape, set()).add(self._planning.pop(len(stack), ""))
         executions = self.plans.setdefault(shape, {})
         if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not _SCAN.search(shape):
             self.plans[shape] = None
@@ -83,7 +88,12 @@ class Recorder(Sandbox):
         return "" if utility == "LOCKSTMT" else super()._on_utility(utility, stack)
 
     def on_message(self, fields: dict[str, str]) -> None:
-        if fields["sqlstate"] == _VERSION and self.versions is not None:
+        stack = fields.get("where", "")
+        if fields["sqlstate"] == _PROBE and is_raised_by("txstore_planner", stack):
+            self._planning[len(stack.partition("\n")[2])] = fields["message"]
+        elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
+            self.inserted.add(fields["message"])
+        elif fields["sqlstate"] == _VERSION and self.versions is not None:
             self.versions.append((fields.get("more", ""), fields.get("message", "")))
             self._version_bytes += sum(map(len, self.versions[-1]))
             if len(self.versions) > MAX_VERSIONS or self._version_bytes > MAX_VERSION_BYTES:

@@ -4,7 +4,8 @@ With `debug_print_parse`, PostgreSQL sends the tree of each statement before it 
 the statement that would switch these reports off is reported too. Code can add lines to its stack, but not remove any.
 
 *Invariant*: after a forbidden statement the connection is closed without a commit, and nothing that it sent is used.
-No exception handler can prevent that. Until then the code goes on, within the limits of setup/95-sandbox.sql.
+No exception handler can prevent that. Until then the code goes on, within the limits of setup/95-sandbox.sql, so its
+database is dropped too.
 """
 
 from __future__ import annotations

@@ -170,8 +170,7 @@ class CleanCache(msgspec.Struct, array_like=True, tag="clean cache"):
         for lock in sorted(space.root.glob(f"{CACHE_DATABASE}*")):
             if lock.name in namespaces:
                 self._clean(evaluator, namespaces[lock.name])
-            else:
-                drop_database(space.root, lock.name)
+            elif drop_database(space.root, lock.name):
                 lock.unlink(missing_ok=True)
 
     def _clean(self, evaluator: Evaluator, namespace: str) -> None:

@@ -375,6 +375,17 @@ def test_a_table_is_cached_again_after_a_schema_change_and_after_a_crash(server,
 
 
 @pytest.mark.long
+def test_no_code_of_users_runs_in_the_cache(server, client):
+    client.execute("CREATE FUNCTION same(int) RETURNS int IMMUTABLE RETURN $1")
+    client.execute("ALTER TABLE account ALTER n SET DEFAULT same(0)")
+    wait_for_cache(client)
+    client.execute("ALTER TABLE account ADD CHECK (same(id) > 0)")
+    log = server.cluster.data_dir(1) / "log"
+    eventually(lambda: list(client.query(SUMMARY)) and "a function of a user in the table cache" in log.read_text())
+    assert_cache_is_right(client)
+
+
+@pytest.mark.long
 def test_each_database_has_its_own_cached_tables(client):
     client.execute("CREATE DATABASE copied TEMPLATE txstore")
     copied = client.in_database("copied")

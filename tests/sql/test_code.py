@@ -40,6 +40,25 @@ def test_code_that_outruns_the_sandbox_does_not_become_the_superuser():
             connection.run("ROLLBACK")
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_examined", [True, False])
+def test_code_that_outruns_the_sandbox_leaves_nothing_behind(is_examined):
+    embedded_postgres.start()
+    with closing(PostgresConnection(space.root, "tainted")) as connection:
+        connection.watch()
+        connection.run("CALL txstore_set_privileges(0, 'database', '[10, [], [], []]'); CREATE SCHEMA s")
+    with closing(PostgresConnection(space.root, "tainted")) as connection:
+        connection.watch()
+        connection.run("CREATE SEQUENCE s.loot")
+        if is_examined:
+            with pytest.raises(NotSupported):
+                connection.run("DO $$ BEGIN RESET ROLE; PERFORM setval('s.loot', 42); END $$")
+        else:
+            next(connection.stream("SELECT setval('s.loot', 42)", []))
+    with closing(PostgresConnection(space.root, "tainted")) as connection:
+        assert connection.rows("SELECT to_regclass('s.loot')") == [[""]]
+
+
 def test_a_trigger_reads_only_the_rows_that_it_looks_for(store):
     store.execute("CREATE TABLE t (id INT PRIMARY KEY, next INT)")
     store.execute("INSERT INTO t SELECT n, n + 1 FROM generate_series(1, 300) AS n")

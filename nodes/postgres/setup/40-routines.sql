@@ -101,23 +101,6 @@ CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger STABLE LANGUAGE plpgs
     RETURN NULL;
 END $$;
 
--- Returns the first of these tables that no role may read or write as which a statement with these functions can run.
-CREATE FUNCTION pg_catalog.txstore_denied(caller oid, others name[], tables oid[], writes bool[], functions oid[]) RETURNS regclass
-    STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
-DECLARE id oid; is_written bool; roles oid[] := caller || ARRAY(SELECT oid FROM pg_roles WHERE rolname = ANY(others)
-    UNION SELECT proowner FROM pg_proc WHERE oid = ANY(functions) AND oid >= 16384 AND prosecdef); BEGIN
-    FOR id, is_written IN SELECT * FROM unnest(tables, writes) LOOP
-        IF NOT EXISTS (SELECT FROM unnest(roles) AS r WHERE has_table_privilege(r, id, 'DELETE')
-            OR has_any_column_privilege(r, id, CASE WHEN is_written THEN 'INSERT, UPDATE' ELSE 'SELECT' END))
-        THEN RETURN id; END IF;
-        roles := roles || ARRAY(SELECT relowner FROM pg_constraint JOIN pg_class AS c ON c.oid IN (conrelid, confrelid)
-                WHERE is_written AND contype = 'f' AND id IN (conrelid, confrelid)
-            UNION SELECT proowner FROM pg_trigger JOIN pg_proc AS p ON p.oid = tgfoid WHERE is_written AND tgrelid = id AND prosecdef
-            UNION SELECT relowner FROM pg_class WHERE is_written AND oid = id AND relkind = 'v');
-    END LOOP;
-    RETURN NULL;
-END $$;
-
 -- Loading a row computes its generated columns again, without a session. A function may only claim to be IMMUTABLE.
 CREATE PROCEDURE pg_catalog.txstore_refuse_unstable(target regclass) LANGUAGE plpgsql
     SET txstore.session = '' SET txstore.now = '' AS $$ DECLARE each record; differs bool; BEGIN

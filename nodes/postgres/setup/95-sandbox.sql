@@ -9,6 +9,13 @@ END $$;
 REVOKE EXECUTE ON FUNCTION txstore_describe, txstore_describe_routine, txstore_describe_auxiliary, txstore_aggregate FROM PUBLIC;
 GRANT EXECUTE ON FUNCTION txstore_describe, txstore_describe_routine, txstore_describe_auxiliary, txstore_aggregate TO txstore;
 
+-- No code runs in the table cache, which has the rows of all users, and whose sessions see each other.
+CREATE PROCEDURE pg_catalog.txstore_disable_routine(id regprocedure) SECURITY DEFINER LANGUAGE sql
+    SET search_path = pg_catalog, pg_temp AS $$
+    UPDATE pg_proc SET prolang = (SELECT oid FROM pg_language WHERE lanname = 'plpgsql'), prosqlbody = NULL,
+        prosrc = 'BEGIN RAISE feature_not_supported USING MESSAGE = ''a function of a user in the table cache''; END'
+    WHERE oid = id AND prokind <> 'a' $$;
+
 -- Simplifies the expressions of these indexes, and the generated columns of these tables, as loading them will.
 CREATE PROCEDURE pg_catalog.txstore_fold_constants(ids oid[]) LANGUAGE plpgsql AS $$
 DECLARE target regclass; items text; BEGIN

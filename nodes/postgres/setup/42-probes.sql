@@ -1,0 +1,33 @@
+-- Tells nested_privileges.py as which role the statements of users' code run.
+
+CREATE FUNCTION pg_catalog.txstore_planner() RETURNS bool IMMUTABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    RAISE LOG SQLSTATE 'TX010' USING MESSAGE = quote_ident(current_user)::regrole::oid;
+    RETURN true;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_inserting() RETURNS trigger STABLE LANGUAGE plpgsql AS $$ BEGIN
+    RAISE LOG SQLSTATE 'TX010' USING MESSAGE = TG_RELID;
+    RETURN NULL;
+END $$;
+REVOKE EXECUTE ON FUNCTION txstore_inserting FROM PUBLIC;
+
+-- The planner simplifies the expressions of a table's statistics each time that it considers a scan. An INSERT has no
+-- scan, but its triggers fire only after its privileges were checked. They fire in the order of their names.
+CREATE PROCEDURE pg_catalog.txstore_probe(tables oid[]) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE id oid; kind "char"; BEGIN
+    FOR id, kind IN SELECT oid, relkind FROM pg_class WHERE oid = ANY(tables) LOOP
+        EXECUTE format('CREATE STATISTICS pg_catalog.txstore_%s ON (txstore_planner()) FROM %s', id, id::regclass);
+        CONTINUE WHEN kind <> 'r';
+        EXECUTE format('CREATE TRIGGER " txstore" BEFORE INSERT ON %s EXECUTE FUNCTION txstore_inserting()', id::regclass);
+    END LOOP;
+END $$;
+
+-- Takes a list of [statement, role, relation, AclMode], and returns those whose role lacks a privilege.
+CREATE FUNCTION pg_catalog.txstore_denied(wanted json) RETURNS TABLE (statement text, relation regclass)
+    STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    RETURN QUERY SELECT w ->> 0, (w ->> 2)::oid::regclass FROM json_array_elements(wanted) AS w
+        JOIN (VALUES (1, 'INSERT'), (2, 'SELECT'), (4, 'UPDATE'), (8, 'DELETE')) AS p (mask, name) ON (w ->> 3)::int & mask <> 0
+        WHERE NOT CASE name WHEN 'DELETE' THEN has_table_privilege((w ->> 1)::oid, (w ->> 2)::oid, name)
+            ELSE has_any_column_privilege((w ->> 1)::oid, (w ->> 2)::oid, name) END;
+END $$;
