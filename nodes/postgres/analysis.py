@@ -17,7 +17,7 @@ from nodes.postgres.context import enter_sql
 from nodes.postgres.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
-from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls
+from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls, with_type_names
 from nodes.sql import routines, text, tree
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, uses_index, without_ddl
@@ -82,7 +82,7 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
 
 
 def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
-    stmt = with_temp_schema(text.read(sql, style), database.context)
+    stmt = with_temp_schema(with_type_names(database.entries, text.read(sql, style)), database.context)
     if stmt.kind == DDL and (creation := read_creation(stmt)).parameter_count:
         source = _analyse(database, creation.query, text.NUMBERED, False, now_us)
         return Plan(DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)

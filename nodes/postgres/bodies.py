@@ -10,7 +10,7 @@ from functools import lru_cache
 from itertools import pairwise
 
 from nodes.postgres.connection import quote_literal
-from nodes.postgres.rewriting import script_with_calls
+from nodes.postgres.rewriting import code_with_calls
 from nodes.sql import text
 from txstore.protocol.lexer import Token, name, tokenize
 
@@ -82,10 +82,10 @@ def _adapted(body: str, records: bool) -> str:
             end = next((each.start for each in _outermost(tokens) if each.text in ("into", "using")), whole.end)
             edits.append((Token("", tokens[0].end, end), f" txstore_record(({body[tokens[0].end : end]})::text) "))
         elif records and first in _REPLAYABLE:
-            run = script_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
+            run = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
             escaped = quote_literal(run).replace("\\", "\\\\").replace("\n", "\\n")
             edits.append((whole, f"IF txstore_record(E{escaped}) IS NULL THEN END IF; {sql}"))
-    return script_with_calls(text.StatementText(body, "").edited(edits).sql)
+    return code_with_calls(text.StatementText(body, "").edited(edits).sql)
 
 
 def _statements(body: str) -> Iterator[list[Token]]:

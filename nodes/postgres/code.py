@@ -21,7 +21,7 @@ from nodes.postgres.context import enter_sql, leave_sql
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes
 from nodes.postgres.nested_privileges import NestedPrivileges
-from nodes.postgres.recorder import NEXTVAL, SETVAL, BlockRecorder, EventRecorder, Recorder
+from nodes.postgres.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, BlockRecorder, EventRecorder, Recorder
 from nodes.postgres.sandbox import Sandbox, relations_in
 from nodes.postgres.spilled import EvaluateSpilled, SpilledEvaluation
 from nodes.postgres.worker import with_database
@@ -216,7 +216,8 @@ class _Run(Evaluation):
         settings |= {"debug_print_plan": "on", "plan_cache_mode": "force_custom_plan"}
         settings |= {"statement_timeout": str(discovery.timeout_ms)}
         script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
-        connection.run("; ".join(["SET LOCAL txstore.recorded = 0; SAVEPOINT code", *script]))
+        script[:0] = [OWN_TIMES_SQL, "SET LOCAL txstore.recorded = 0; SAVEPOINT code"]
+        self._recorder.refuse_times(connection.rows("; ".join(script))[0])
         connection.sandbox, begun, ending = self._recorder, time.monotonic(), "ROLLBACK TO code"
         try:
             found = super()._result(sql)

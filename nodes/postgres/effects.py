@@ -49,8 +49,8 @@ def session_after(session: str, earlier: Sequence[Effect], entries: Catalog) -> 
         elif each.kind in (LOCK, UNLOCK):
             locks[lock] = max(0, locks.get(lock, 0) + (1 if each.kind == LOCK else -1))
     last = state.pop("sequences").pop(effects.LAST_SEQUENCE, "0")
-    state["currval"] = {entry.sql_name: value for id, value in values.items() if (entry := entries.by_id.get(int(id)))}
-    state["lastval"] = values.get(last) if int(last) in entries.by_id else None
+    state["currval"] = {it.sql_name: value for id, value in values.items() if (it := entries.created_as(int(id)))}
+    state["lastval"] = values.get(last) if entries.created_as(int(last)) else None
     return msgspec.json.encode(state).decode()
 
 
@@ -94,7 +94,7 @@ def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupport
 def of_sequences(connection: PostgresConnection, plan: GatherPlan, ends: list[SequenceState | None]) -> list[Effect]:
     """Returns the values for `currval`. That for `lastval` comes last."""
     found = [
-        Effect(SETVAL if plan.sets_sequences else NEXTVAL, str(sequence.id), str(end.last_value))
+        Effect(SETVAL if plan.sets_sequences else NEXTVAL, str(sequence.first_id or sequence.id), str(end.last_value))
         for (sequence, _), end in zip(plan.sequences, ends, strict=True)
         if end is not None and end.is_called
     ]

@@ -22,6 +22,11 @@ MAX_BYTES = 64 << 20
 MAX_VERSIONS, MAX_VERSION_BYTES = 20_000, 16 << 20
 MAX_NOTICE_BYTES = 256 << 10
 
+# PostgreSQL reads the literal 'now' by its own clock, which differs in each run.
+OWN_TIMES_SQL = "SELECT " + ", ".join(
+    [f"pg_catalog.encode(pg_catalog.{type}_send('now'), 'hex')" for type in ("timestamptz", "timestamp", "time")]
+)
+
 _VERSION, _STATEMENT, _EVENT = "TX002", "TX003", "TX004"  # see setup/40-routines.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
@@ -52,8 +57,16 @@ class Recorder(Sandbox):
         self.changes_schema = False
         self._is_exact = True
         self._bytes = self._version_bytes = self._notice_bytes = 0
+        self._own_times: set[str] = set()
+
+    def refuse_times(self, times: list[str]) -> None:
+        """Takes the row of OWN_TIMES_SQL. A tree prints their bytes with or without signs, depending on the CPU."""
+        values = [memoryview(bytes.fromhex(each)[::-1]) for each in times]
+        self._own_times = {f"[ {' '.join(map(str, it))} ]" for each in values for it in (each, each.cast("b"))}
 
     def on_tree(self, title: str, tree: str, stack: str) -> str:
+        if any(each in tree for each in self._own_times):
+            return "the time 'now' at this place in a function or a DO block: use now()"
         if title == PLANNED:
             self._on_plan(tree, stack)
         elif utility_of(tree) == "CALLSTMT":  # its arguments have no plan

@@ -10,15 +10,19 @@ from collections.abc import Callable
 
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.sql import text, tree
+from nodes.sql.catalog import Catalog
 from nodes.sql.tree import Node
 from nodes.sql.values.types import is_built_in
 from txstore.errors import BadRequest, StoreError
 from txstore.protocol.classifier import DDL
 from txstore.protocol.lexer import Token, tokenize
+from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 _BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
+_TIME_CAST = re.compile(r"\s*::\s*(date|time(stamp)?(tz)?)\b", re.I)
+_TYPE_ID = re.compile(TYPE_BY_ID + "([0-9]{10})")
 
 _QUOTED_NAME = ('"', 'u&"', 'U&"')
 _NO_TIME = "txstore "
@@ -44,6 +48,26 @@ def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text
             break
         del edits[max(0, sum(start < position for start, _ in called.shifts[0]) - 1)]
     return stmt.edited(edits)
+
+
+def with_type_names(entries: Catalog, stmt: text.StatementText) -> text.StatementText:
+    """Names the types that the SQL server has given by their ids."""
+    edits = []
+    for token in tokenize(stmt.sql) if TYPE_BY_ID in stmt.sql else ():
+        if found := _TYPE_ID.fullmatch(token.text):
+            id, is_array = divmod(int(found[1]) - FIRST_TYPE_ID, 2)
+            if entry := entries.created_as(id):
+                schema = "public." if len(tokenize(entry.sql_name)) == 1 else ""
+                edits.append((token, schema + entry.sql_name + "[]" * is_array))
+    return stmt.edited(edits) if edits else stmt
+
+
+def code_with_calls(code: str) -> str:
+    """Also turns `'now'::date` and the like into casts of texts, which use our clock."""
+    tokens = tokenize(code) if _RELATIVE_TIMES.search(code) else []
+    words = [each for each in tokens if each.text[0] == "'" and _RELATIVE_TIMES.fullmatch(each.text[1:-1])]
+    edits = [(each, f"{each.text}::text") for each in words if _TIME_CAST.match(code, each.end)]
+    return script_with_calls(text.StatementText(code, DDL).edited(edits).sql)
 
 
 def script_with_calls(script: str) -> str:

@@ -21,7 +21,7 @@ from msgspec.structs import astuple
 
 from nodes.postgres.analysis import analyse, describe
 from nodes.postgres.database import EmbeddedDatabase
-from nodes.postgres.rewriting import with_calls
+from nodes.postgres.rewriting import with_calls, with_type_names
 from nodes.sql import text, tree
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.planner import INSERT, UPDATE
@@ -59,7 +59,7 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
     """`own` is the statement's own plan. Raises StoreError if PostgreSQL refuses the text with parameters."""
     if own.is_explained or not own.is_reusable or own.catalog >= 0 or not own.entries:
         return None
-    sql = with_calls(database.connection, text.read(key[0], key[1])).sql
+    sql = with_calls(database.connection, with_type_names(database.entries, text.read(key[0], key[1]))).sql
     database.load(database.referenced(text.identifiers_in(sql)))
     split, query = SplitText(sql), _typed_tree(database, key, sql)
     if split.literals != SplitText(key[0]).literals or any(node.get("groupingSets") for node in tree.walk(query)):

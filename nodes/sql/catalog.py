@@ -37,6 +37,7 @@ class Catalog:
         self.dropped_names: set[str] = set()  # of committed entries, which the task's own transaction has given up
         self.by_name: dict[str, TableDef] = {}
         self.by_id: dict[int, TableDef] = {}
+        self._by_first_id: dict[int, TableDef] = {}
         self._by_short_name: dict[str, dict[str, None]] = {}
         self._dependents: dict[str, dict[str, None]] = {}
         self._code: set[str] = set()  # the names of routines and triggers
@@ -48,6 +49,8 @@ class Catalog:
         """Adds an entry, or replaces the one with its name."""
         self.remove(entry.name)
         self.by_name[entry.name] = self.by_id[entry.id] = entry
+        if entry.first_id and not entry.job_id:
+            self._by_first_id[entry.first_id] = entry
         self._by_short_name.setdefault(entry.short_name or entry.name, {})[entry.name] = None
         if entry.kind in (*ROUTINES, TRIGGER):
             self._code.add(entry.name)
@@ -63,6 +66,8 @@ class Catalog:
             self.implicit.pop(name, None)
             if self.by_id.get(entry.id) is entry:
                 del self.by_id[entry.id]
+            if self._by_first_id.get(entry.first_id) is entry:
+                del self._by_first_id[entry.first_id]
             dependents = ((self._dependents, each) for each in entry.depends_on)
             for lists, key in [(self._by_short_name, entry.short_name or name), *dependents]:
                 lists.get(key, {}).pop(name, None)
@@ -75,6 +80,10 @@ class Catalog:
 
     def table(self, name: str) -> TableDef | None:
         return self.by_name.get(name)
+
+    def created_as(self, id: int) -> TableDef | None:
+        """Returns the entry that first had this id."""
+        return self._by_first_id.get(id) or self.by_id.get(id)
 
     @property
     def namespace(self) -> str:

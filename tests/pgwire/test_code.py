@@ -51,6 +51,12 @@ B SET search_path = other, public
 B SELECT char_length(n::varchar) FROM notes
 CREATE FUNCTION other.char_length(VARCHAR) RETURNS INT RETURN 77
 B SELECT typed(); SELECT char_length(n::varchar) FROM notes
+DO $$ BEGIN ASSERT 'now'::timestamptz = now() AND 'Now' :: time = localtime; END $$
+DO $$ BEGIN PERFORM timestamp 'now'; END $$ -- refused
+CREATE FUNCTION inlined() RETURNS BOOL LANGUAGE sql AS $$ SELECT now() = 'now' $$
+SELECT inlined() -- refused
+ALTER SEQUENCE seen_id_seq RESTART 50; SELECT currval('seen_id_seq'), lastval()
+INSERT INTO seen (who) VALUES ('next'); TRUNCATE seen RESTART IDENTITY; SELECT currval('seen_id_seq'), lastval()
 DROP TABLE notes
 DROP ROLE visitor
 """
@@ -92,7 +98,7 @@ def test_only_the_last_run_sends_notices_and_errors(connection, database):
 
 
 @pytest.mark.long
-def test_a_copy_fires_a_statement_trigger_once(connection):
+def test_a_copy_is_one_statement_for_triggers(connection):
     def copy(data):
         with connection.cursor().copy("COPY copied FROM STDIN") as stream:
             stream.write(data)
@@ -107,3 +113,20 @@ def test_a_copy_fires_a_statement_trigger_once(connection):
     with pytest.raises(psycopg.errors.FeatureNotSupported):
         copy(line * 200)
     assert connection.execute("SELECT n FROM counts ORDER BY n").fetchall() == [(0,), (10,)]
+    connection.execute("""TRUNCATE counts; CREATE OR REPLACE TRIGGER tally AFTER INSERT ON copied
+        REFERENCING NEW TABLE added FOR EACH ROW EXECUTE FUNCTION tally()""")
+    copy(line * 10)
+    assert connection.execute("TABLE counts").fetchall() == [(10,)] * 10
+
+
+@pytest.mark.long
+def test_a_parameter_keeps_its_type_when_another_session_renames_that(server, connection):
+    connection.execute("CREATE TYPE mood AS ENUM ('low', 'high')")
+    oids = connection.execute("SELECT oid, typarray FROM pg_type WHERE typname = 'mood'").fetchone()
+    sql, values, raw = b"SELECT $1 < ALL ($2)", [b"low", b"{high}"], connection.pgconn
+    raw.prepare(b"compare", sql, oids)
+    assert raw.exec_prepared(b"compare", values).get_value(0, 0) == b"t"
+    with server.connect() as other:
+        other.execute("ALTER TYPE mood RENAME TO former; CREATE TYPE mood AS ENUM ('high', 'low')")
+    results = raw.exec_prepared(b"compare", values), raw.exec_params(sql, values, oids)
+    assert [each.get_value(0, 0) for each in results] == [b"t", b"t"]

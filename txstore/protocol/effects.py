@@ -4,7 +4,7 @@
 |-----------------|--------------------------|--------------------------------|
 | NOTIFY          | the channel              | the payload                    |
 | SET, SET_LOCAL  | the setting              | its value, or None to reset it |
-| NEXTVAL, SETVAL | the id of the sequence   | what `currval` now returns     |
+| NEXTVAL, SETVAL | the sequence's first id  | what `currval` now returns     |
 | LOCK, XACT_LOCK | the advisory lock's key  | SHARED or EXCLUSIVE            |
 | UNLOCK          | that key, or "" for all  | the same                       |
 | DEFERS          | ""                       | None: triggers wait for COMMIT |

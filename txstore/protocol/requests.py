@@ -64,6 +64,8 @@ class PageRequest(msgspec.Struct, array_like=True, frozen=True):
 
 END_OF_SHARD = b"\0"
 SPOOLED = b"\1"  # begins the cursor of a result that a node keeps on disk; asking for 0 rows deletes that
+FIRST_EXTENSION_TYPE_ID = 2_147_480_000
+TYPE_BY_ID = "txstore_type_"  # followed by its id, this names a type of a user in a query, even after a rename
 FIRST_TYPE_ID = 1 << 30
 
 

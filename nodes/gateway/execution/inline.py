@@ -226,7 +226,13 @@ def _drawn_values(gathered: GatherStatement) -> list[Effect]:
     draws = plan.inline.draws if isinstance(plan.inline, InlineInsert) else []
     for at in list(dict.fromkeys(draws[::-1]))[::-1]:
         sequence, count = plan.sequences[at]
-        found.append(Effect(NEXTVAL, str(sequence.id), str(after(sequence, gathered.drawn[at], count).last_value)))
+        found.append(
+            Effect(
+                NEXTVAL,
+                str(sequence.first_id or sequence.id),
+                str(after(sequence, gathered.drawn[at], count).last_value),
+            )
+        )
     return found
 
 

@@ -277,6 +277,8 @@ class SchemaDiff:
         elif obj.kind == schema.SEQUENCE:
             keeps_id = obj.restart is None
             entry = self._sequence(obj, old if keeps_id else None)
+            if old is not None:  # sessions keep their `currval` under the first id
+                entry = replace(entry, first_id=old.first_id or (0 if keeps_id else old.id))
         else:
             entry = introspection.entry(obj)
         return replace(entry, id=old.id, complete_at=old.complete_at) if old is not None and keeps_id else entry

@@ -250,7 +250,7 @@ class ProtocolHandler:
             session.check_not_failed(command)
             with session.user.reserving(size):
                 work = len(command.sql) + 4 * len(oids)
-                casts = await session.user_types.casts(oids)
+                casts = await session.user_types.casts(oids, command.kind == DDL)
                 statement.command = await session.user.offload(work, partial(command.with_casts, casts))
                 statement.oids += [0] * (command.count - len(oids))
                 if command.kind in (READ, WRITE) and await session.retries.source.next_type() == SYNC:

@@ -41,7 +41,8 @@ _NOT_TABLES = {"v": "view", "S": "sequence"}
 _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
     (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
-    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 5 = 4 AND tgenabled IN ('O', 'A'))
+    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
+        AND tgenabled IN ('O', 'A') AND NOT tgisinternal AND NOT tginitdeferred)
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
@@ -55,7 +56,7 @@ class CopyColumn(NamedTuple):
     oid: str
     generated: str  # how it is generated, or ""
     relkind: str  # of its relation
-    statement_trigger: str | None  # one that its relation has for INSERT
+    trigger: str | None  # one of its relation that fires at the beginning or the end of an INSERT
 
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
@@ -199,7 +200,7 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
     format, count = await _format(session, options, oids), 0
     await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
-    trigger = targets[0].statement_trigger if targets else None
+    trigger = targets[0].trigger if targets else None
     async for batch in _single_batch(session, format, trigger) if trigger else _batches(session, format):
         await session.user.check()
         await _check_widths(transactions, batch, targets, table, count + 1)
@@ -243,13 +244,13 @@ def _with_context(error: StoreError, where: str) -> StoreError:
 
 
 async def _single_batch(session: SqlSession, format: CopyFormat, trigger: str) -> AsyncIterator[list[Row]]:
-    """A statement trigger must fire exactly once."""
+    """A statement trigger must fire exactly once, and an AFTER trigger must see all rows."""
     rows, total = list[Row](), 0
     with ExitStack() as reservations:
         async for batch in _batches(session, format):
             total += (size := size_of(batch))
             if total > MAX_SINGLE_BATCH_BYTES:
-                feature = f'COPY of over {MAX_SINGLE_BATCH_BYTES >> 20} MiB with the statement trigger "{trigger}"'
+                feature = f'COPY of over {MAX_SINGLE_BATCH_BYTES >> 20} MiB with the trigger "{trigger}"'
                 raise NotSupported(f"{feature}: split the data, or disable the trigger")
             reservations.enter_context(session.user.reserving(size))
             rows += batch

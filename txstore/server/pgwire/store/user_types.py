@@ -1,8 +1,8 @@
 """Looks up the enums, composite types and domains behind the ids that a session's messages have.
 
 An id never gets another definition, except for more labels of an enum. So a session asks only once for each.
-Only the row type of a table or a view may change, so each statement asks for it again. A type may be renamed, so the
-session forgets all after its own DDL, and after an error.
+Only the row type of a table or a view may change, so each statement asks for it again. Another session may rename a
+type, so queries refer to it by its id. The session forgets all after its own DDL, and after an error.
 """
 
 from collections.abc import Iterable, Sequence
@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from txstore.errors import NotSupported
-from txstore.protocol.requests import FIRST_TYPE_ID
+from txstore.protocol.requests import FIRST_EXTENSION_TYPE_ID, FIRST_TYPE_ID, TYPE_BY_ID
 from txstore.server.pgwire.commands import split
 from txstore.server.pgwire.store.transactions import TransactionManager
 from txstore.server.pgwire.users import MeteredDict, UserState
@@ -36,10 +36,15 @@ class UserTypeCache:
     def clear(self) -> None:
         self._cache.clear()
 
-    async def casts(self, oids: Sequence[int]) -> list[str]:
-        """Returns the SQL for each type, or "" if it is unknown."""
-        found = await self._definitions(oids)
-        return [found[oid].sql if oid in found else types.cast_to(oid) for oid in oids]
+    async def casts(self, oids: Sequence[int], is_ddl: bool = False) -> list[str]:
+        """Returns the SQL for each type, or "" if it is unknown. Only DDL needs the names that they have now."""
+        if is_ddl:
+            self.clear()
+        found = {
+            oid: each.sql if is_ddl or oid >= FIRST_EXTENSION_TYPE_ID else f"{TYPE_BY_ID}{oid}"
+            for oid, each in (await self._definitions(oids)).items()
+        }
+        return [found.get(oid) or types.cast_to(oid) for oid in oids]
 
     async def with_parts(self, oids: Iterable[int]) -> dict[int, UserType]:
         """Returns the user's types among these, and those that they consist of."""
