@@ -29,16 +29,16 @@ from nodes.gateway.base.tasks import Task, deadline_after
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
-from nodes.gateway.execution.blocks import run_block
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.multi_step import CANCELLED, last_steps
+from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.schema_changes import CATALOG_WAIT_TICKS, wait_for_catalog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders import activity
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
-from nodes.sql.plan import BLOCK, BoundStatement
+from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
 from txstore.errors import (
@@ -195,11 +195,14 @@ class InteractiveTxn:
     async def _run(self, statements: list[Statement], deadline: int) -> Results:
         gateway = self._registry.gateway
         bounds = await gateway.statements.plan(statements, self._now_us, self.user, deadline, 0, self._access.catalog)
-        if bounds[0].kind == BLOCK and len(bounds) == 1:
-            self._ddl = self._ddl or TransactionalDdl(gateway, self._access, self.user)
-            return await run_block(self._ddl, statements[0], self._now_us, deadline, self._on_planned)
         if bounds[0].kind != DDL:
-            return await self._execution(deadline).run_with_locks(statements, self._now_us, self._on_planned, bounds)
+            execution = self._execution(deadline)
+            execution.may_replay = len(statements) == 1
+            results = await execution.run_with_locks(statements, self._now_us, self._on_planned, bounds)
+            if execution.replay:
+                self._ddl = self._ddl or TransactionalDdl(gateway, self._access, self.user)
+                await replay(self._ddl, statements[0], execution.replay, self._now_us, deadline)
+            return results
         self._on_planned(bounds)
         self._ddl = self._ddl or TransactionalDdl(gateway, self._access, self.user)
         self._ddl.on_planned = self._on_planned

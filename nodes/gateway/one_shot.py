@@ -42,12 +42,12 @@ from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import LATEST
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
-from nodes.gateway.execution.blocks import run_block
 from nodes.gateway.execution.code import with_notices
 from nodes.gateway.execution.effects import with_effects
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
 from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
+from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.schema_changes import SchemaChanger, wait_for_catalog
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import Rows, parts_of
@@ -56,7 +56,7 @@ from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.plan import BLOCK, BoundStatement
+from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import Fragment
@@ -349,12 +349,12 @@ class OneShotRequest:
             self.locking = access
             execution = Executor(self._gateway, access, self.user, self._deadline)
             on_planned = partial(self._on_planned, access.session.txn)
-            is_block = self.bounds[0].kind == BLOCK and len(self.bounds) == 1
-            ddl = TransactionalDdl(self._gateway, access, self.user) if is_block else None
-            if ddl is None:
-                results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
-            else:
-                results = await run_block(ddl, self.request.statements[0], now_us, self._deadline, on_planned)
+            execution.may_replay = len(self.bounds) == 1
+            results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
+            execution.may_replay = False
+            ddl = TransactionalDdl(self._gateway, access, self.user) if execution.replay else None
+            if ddl is not None:
+                await replay(ddl, self.request.statements[0], execution.replay, now_us, self._deadline)
             await self._check_last(execution, now_us)
             if ddl is not None:
                 await ddl.before_commit(self._deadline)

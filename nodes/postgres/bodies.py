@@ -5,6 +5,7 @@ No safety depends on this. What it misses, such as dynamic SQL, is refused when 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from functools import lru_cache
 from itertools import pairwise
@@ -12,10 +13,14 @@ from itertools import pairwise
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.rewriting import code_with_calls
 from nodes.sql import text
+from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, tokenize
 
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
 _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
+_EDGE, _QUOTE = "/*txstore*/", "$txstore$"  # pg_get_functiondef leaves out what is between any two of these
+_RECORD, _MARK = "pg_catalog.txstore_record", "IF pg_catalog.txstore_mark() THEN END IF"
+_END = re.compile(r"\s*;")
 # These begin a part of a control structure, which ends with the other word.
 _HEADS = (
     dict.fromkeys(("if", "elsif", "elseif", "when", "case"), "then")
@@ -30,8 +35,20 @@ def adapted_function(script: str) -> str:
     if not (body := _body_of(script)):
         return script
     tag = body[: body.index("$", 1) + 1]
-    adapted = _adapted(body[len(tag) : -len(tag)], records=False)
+    head = script[: _body_span(script)[0]]
+    may_record = "\n LANGUAGE plpgsql\n" in head and "\n RETURNS trigger\n" not in head
+    adapted = _adapted(body[len(tag) : -len(tag)], may_record)
     return script if tag in adapted else _with_body(script, tag + adapted + tag)
+
+
+def is_recorded(script: str) -> bool:
+    """Returns whether a routine may change the schema, and so records its statements (replay.py)."""
+    return _MARK in adapted_function(script)
+
+
+def refuse_markers(script: str) -> None:
+    if _EDGE in script or _QUOTE in script:
+        raise NotSupported(f"{_EDGE} or {_QUOTE} in a function: copy functions with pg_get_functiondef")
 
 
 def restored_function(script: str, stored: str) -> str:
@@ -41,14 +58,12 @@ def restored_function(script: str, stored: str) -> str:
 
 
 def adapted_block(sql: str) -> str:
-    """A DO block that may change the schema also records its statements, so that the gateway can replay them."""
     tokens = tokenize(sql)
     languages = {after for before, after in pairwise(tokens) if before.text == "language"}
     for parts in text.quoted_parts(tokens):
         if parts[0] not in languages:
             body = text.value_of(sql, parts)[1]
-            records = any(each[0].text in (*SCHEMA_CHANGES, "execute") for each in _statements(body))
-            return f"{sql[: parts[0].start]} {quote_literal(_adapted(body, records))}{sql[parts[-1].end :]}"
+            return f"{sql[: parts[0].start]} {quote_literal(_adapted(body, True))}{sql[parts[-1].end :]}"
     return sql
 
 
@@ -67,25 +82,39 @@ def _with_body(script: str, body: str) -> str:
     return script[:start] + body + script[end:]
 
 
-def _adapted(body: str, records: bool) -> str:
+def _adapted(body: str, may_record: bool) -> str:
     """Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions."""
-    edits = []
-    for tokens in _statements(body):
+    edits, statements = [], list(_statements(body))
+    records = may_record and any(
+        each[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(each) for each in statements
+    )
+    for tokens in statements:
         first, whole = tokens[0].text, Token("", tokens[0].start, tokens[-1].end)
         sql = body[whole.start : whole.end]
         if first == "notify" and len(tokens) in (2, 4):
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
-        elif records and first in SCHEMA_CHANGES:
-            edits.append((whole, f"EXECUTE txstore_record({quote_literal(sql)})"))
-        elif records and first == "execute":
-            end = next((each.start for each in _outermost(tokens) if each.text in ("into", "using")), whole.end)
-            edits.append((Token("", tokens[0].end, end), f" txstore_record(({body[tokens[0].end : end]})::text) "))
-        elif records and first in _REPLAYABLE:
+        elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
+            edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE}{sql}{_QUOTE}); {_MARK}{_EDGE}"))
+        elif records and _only_executes(tokens):
+            rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
+            edits.append((rest, f"{_EDGE}{_RECORD}(({_EDGE}{rest.text}{_EDGE})::text); {_MARK}{_EDGE}"))
+        elif records and first in (*_REPLAYABLE, "create") and (end := _END.match(body, whole.end)):
             run = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
             escaped = quote_literal(run).replace("\\", "\\\\").replace("\n", "\\n")
-            edits.append((whole, f"IF txstore_record(E{escaped}) IS NULL THEN END IF; {sql}"))
+            before = f"{_EDGE}IF {_RECORD}(E{escaped}) IS NULL THEN END IF;{_EDGE}"
+            edits.append((Token("", whole.start, end.end()), f"{before}{sql}{end[0]}{_EDGE}{_MARK};{_EDGE}"))
     return code_with_calls(text.StatementText(body, "").edited(edits).sql)
+
+
+def _only_executes(tokens: list[Token]) -> bool:
+    return tokens[0].text == "execute" and all(each.text not in ("into", "using") for each in _outermost(tokens))
+
+
+def _fills_table(tokens: list[Token]) -> bool:
+    """CREATE TABLE AS is the only DDL that may have variables."""
+    words = [each.text for each in _outermost(tokens)]
+    return words[0] == "create" and "table" in words[:3] and "as" in words
 
 
 def _statements(body: str) -> Iterator[list[Token]]:

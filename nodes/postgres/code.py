@@ -16,12 +16,14 @@ from msgspec.structs import replace
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.analysis import refuse_physical
+from nodes.postgres.bodies import is_recorded
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql, leave_sql
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes
 from nodes.postgres.nested_privileges import NestedPrivileges
-from nodes.postgres.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, BlockRecorder, EventRecorder, Recorder
+from nodes.postgres.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, EventRecorder, Recorder
+from nodes.postgres.replay import Replayed, ReplayRecorder
 from nodes.postgres.sandbox import Sandbox, relations_in
 from nodes.postgres.spilled import EvaluateSpilled, SpilledEvaluation
 from nodes.postgres.worker import with_database
@@ -46,6 +48,7 @@ _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental
 _COMPUTES_NAME = re.compile(
     r"\b(?:nextval|setval|currval|set_config)\s*\(\s*+(?!'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
 )
+_REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')
 
 
@@ -56,13 +59,14 @@ class Discovery(msgspec.Struct, array_like=True):
     modes: dict[str, bool]  # see `is_deferred`
     events: list[TriggerEvent]  # if there are any, it fires these instead of running its text
     timeout_ms: int  # missing rows can make a loop endless
+    may_write: bool
     known: set[bytes] = set()  # the hashes of the scans that were read
     exact_keys: set[str] = set()  # the foreign keys that PostgreSQL checks after each nested statement
     peeked: dict[int, tuple[Scan, PackedRows]] = {}  # the rows of each table that SKIP LOCKED may choose
     probed: set[str] = set()  # see nested_privileges.py
     peeks_all: bool = False
     reads_whole_tables: bool = False
-    is_replayed: bool = False  # the last run of the block has changed the schema
+    is_replayed: bool = False  # the last run has changed the schema
     has_run_ddl: bool = False  # any run has; DDL must not meet the CHECKs that report rows
 
 
@@ -80,7 +84,7 @@ class CodeResult(msgspec.Struct, array_like=True):
     writes_at_once: bool = False
     chosen: list[ReadPlan] = []
     events: list[TriggerEvent] = []
-    replay: list[str] = []
+    replay: list[Replayed] = []
     notices: list[dict[str, str]] = []
 
 
@@ -116,12 +120,7 @@ class _Run(Evaluation):
             return outcome
         database.connection.watch()
         database.recompile()
-        database.is_changing = discovery.is_block
         self._recorder = Recorder()
-        if discovery.is_block:
-            notify = database.connection.rows("SELECT 'pg_catalog.pg_notify'::regproc::oid")[0]
-            has_rows = is_spilled or any(self._rows)
-            self._recorder = BlockRecorder({*NEXTVAL, *SETVAL, *notify}, discovery.is_replayed, has_rows)
         outcome.found = self.run()
         outcome.notices = self._recorder.notices
         if self._locked_ids is not None and database.connection.is_open:
@@ -143,7 +142,13 @@ class _Run(Evaluation):
             before, words = words, set[str]().union(*[routines.names_in(each.script) for each in self._code])
             if words == before:
                 break
-        is_open = self._discovery.is_block or "execute" in words or database.reads_catalogs(words, reached)
+        may_change = self._discovery.is_block or "execute" in words or any(is_recorded(e.script) for e in self._code)
+        if may_change and not self._discovery.events and not self._work.is_dry_run:
+            database.is_changing = True
+            self._recorder = ReplayRecorder(database, self._discovery.is_replayed, self._is_large or any(self._rows))
+        # Without indexes, plans tell their rows more exactly. But a query of information_schema can take seconds.
+        self._uses_indexes = self._is_large or (may_change and database.reads_catalogs(words | in_text, []))
+        is_open = may_change or database.reads_catalogs(words, reached)
         is_open = is_open or any(map(_COMPUTES_NAME.search, [self._plan.sql, *[each.script for each in self._code]]))
         database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if is_open else ())])
         self._ids = {each.name: id for id, each in database.objects().items()}
@@ -202,22 +207,21 @@ class _Run(Evaluation):
         self._before = before
         found = super()._execute(before)
         for each in found.effects if self._outcome.replay else ():  # the replay has only one value of each setting
-            if each.kind in (SET, SET_LOCAL) and not each.name.endswith(("_timeout", "client_min_messages")):
-                raise NotSupported(
-                    f"set_config of {each.name} in a DO block that changes the schema: use SET before it"
-                )
+            if each.kind in (SET, SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(each.name):
+                raise NotSupported(f"set_config of {each.name} in code that changes the schema: use SET before it")
         return found
 
     def _result(self, sql: str) -> GatherResult:
         connection, discovery = self._database.connection, self._discovery
         sql = self._firing_sql() if discovery.events else sql
         free = self._select_all(list(discovery.peeked), "")
-        settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._is_large else ["indexscan"]))}
+        settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._uses_indexes else ["indexscan"]))}
         settings |= {"debug_print_plan": "on", "plan_cache_mode": "force_custom_plan"}
         settings |= {"statement_timeout": str(discovery.timeout_ms)}
         script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
-        script[:0] = [OWN_TIMES_SQL, "SET LOCAL txstore.recorded = 0; SAVEPOINT code"]
-        self._recorder.refuse_times(connection.rows("; ".join(script))[0])
+        if isinstance(self._recorder, ReplayRecorder):
+            self._recorder.begin(discovery.may_write)
+        self._recorder.refuse_times(connection.rows("; ".join([OWN_TIMES_SQL, "SAVEPOINT code", *script]))[0])
         connection.sandbox, begun, ending = self._recorder, time.monotonic(), "ROLLBACK TO code"
         try:
             found = super()._result(sql)
@@ -227,14 +231,20 @@ class _Run(Evaluation):
             self._outcome.has_timed_out = time.monotonic() - begun >= discovery.timeout_ms / 1000
             if connection.is_open:
                 self._end_code(ending, free)
-        if isinstance(self._recorder, BlockRecorder) and self._recorder.changes_schema:
+        if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
-            self._outcome.replay = self._recorder.replay(int(connection.rows("SHOW txstore.recorded")[0][0]))
+            self._outcome.replay = self._replay(self._recorder) if discovery.is_replayed else []
         elif self._deferred and self._written:
             self._capture_events()
         return found
 
     # -- after the statement
+
+    def _replay(self, recorder: ReplayRecorder) -> list[Replayed]:
+        called = [*self._code, *filter(None, map(self._database.entry_of, recorder.functions))]
+        scripts = [self._plan.sql, *[each.script for each in called]]
+        self._database.connection.run("SET LOCAL search_path = pg_catalog")
+        return recorder.replay(any({"exception", "when"} <= routines.names_in(each) for each in scripts))
 
     def _end_code(self, ending: str, free: list[Result]) -> None:
         connection = self._database.connection
@@ -285,6 +295,8 @@ class _Run(Evaluation):
         for at in self._plan.written:
             filled[self._plan.tables[at].table.sql_name] += len(self._recorder.versions or ())
         self._database.count_dead_entries(len(self._plan.written) + 10 * self._recorder.changes_schema)
+        if self._recorder.changes_schema:
+            self._database.forget_types()
         super()._roll_back(filled)
 
 
@@ -327,8 +339,8 @@ class _Dependencies:
         discovery.has_run_ddl |= discovery.is_replayed
         outcome.plan, outcome.is_complete = planner.plan, assumed == _assumptions(planner.plan, discovery)
         writes = [bool(each["resultRelations"] or each["rowMarks"]) for each, _ in statements]
-        outcome.writes = any(writes) or bool(self._recorder.functions & (NEXTVAL | SETVAL))
-        outcome.writes_at_once, discovery.known = any(writes[:1]), planner.known
+        outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
+        outcome.writes_at_once, discovery.known = writes[0] if writes else discovery.is_replayed, planner.known
         self._add_entries()
 
     def _statements(self) -> list[tuple[Node, Executions]]:
@@ -419,14 +431,8 @@ class _Dependencies:
 
 def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:
     """Returns what a run must know before it begins."""
-    return (
-        plan.written,
-        plan.sequences,
-        plan.sets_sequences,
-        discovery.exact_keys,
-        discovery.probed,
-        discovery.is_replayed,
-    )
+    stores_setval = plan.sets_sequences and not discovery.is_replayed
+    return plan.written, plan.sequences, stores_setval, discovery.exact_keys, discovery.probed, discovery.is_replayed
 
 
 class _Records:

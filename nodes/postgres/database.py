@@ -140,6 +140,10 @@ class EmbeddedDatabase:
         self.context, self.is_changing = context, False
         self.connection.trees.clear()
 
+    def forget_types(self) -> None:
+        """Call it if functions may have been compiled with types that the rollback removes."""
+        self._has_other_callers = True
+
     def recompile(self) -> None:
         """Keeps the task from using functions that were compiled for another role or search path."""
         if self._has_other_callers:

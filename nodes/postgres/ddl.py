@@ -18,7 +18,7 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
-from nodes.postgres.bodies import restored_function
+from nodes.postgres.bodies import refuse_markers, restored_function
 from nodes.postgres.collations import check_locale
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter, leave
@@ -349,6 +349,8 @@ def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) 
         each.kind, each.name, each.short_name, _ = objects[id]
         if each.kind in ROUTINES and (stored := database.entry_of(id)):
             each.script = restored_function(each.script, stored.script)
+        if each.kind in ROUTINES:
+            refuse_markers(each.script)
         if each.kind == TABLE and (stored := database.entry_of(id)):
             each.on_commit = stored.on_commit
         tables = [objects[str(other)].name for other in each.tables]

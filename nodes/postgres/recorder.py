@@ -3,18 +3,15 @@
 *Invariant*: every plan that uses a table is reported before it runs, even if it fails. Plans with parameters are made
 anew for their values, and no cached plan outlives the statement.
 
-Code can forge the other reports. That only makes the store read more rows, or replay what the block could run anyway.
+Code can forge the other reports. That only makes the store read more rows.
 """
 
 from __future__ import annotations
 
 import re
 
-from nodes.postgres.bodies import SCHEMA_CHANGES
-from nodes.postgres.grants import is_on_database
-from nodes.postgres.sandbox import PLANNED, Sandbox, is_raised_by, relations_in, user_frames, utility_of
-from txstore.errors import NotSupported, truncate_message
-from txstore.protocol.lexer import split_statements
+from nodes.postgres.sandbox import PLANNED, Sandbox, is_raised_by, relations_in, utility_of
+from txstore.errors import truncate_message
 
 MAX_EXACT_BYTES = 16 << 20  # of plans; later ones only tell their tables
 EXECUTION_BYTES = 700  # so about 20,000 executions are examined
@@ -27,16 +24,21 @@ OWN_TIMES_SQL = "SELECT " + ", ".join(
     [f"pg_catalog.encode(pg_catalog.{type}_send('now'), 'hex')" for type in ("timestamptz", "timestamp", "time")]
 )
 
-_VERSION, _STATEMENT, _EVENT = "TX002", "TX003", "TX004"  # see setup/40-routines.sql
+_VERSION, _EVENT = "TX002", "TX004"  # see setup/40-routines.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
 _FUNCTION = re.compile(r" :funcid (\d+) ")
-_NO_SCHEMA_CHANGE = re.compile(
-    r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
-)
 NEXTVAL, SETVAL = {"1574"}, {"1576", "1765"}  # the ids of these functions
+
+
+def functions_in(tree: str) -> set[str]:
+    return {*_FUNCTION.findall(tree), *(NEXTVAL if "{NEXTVALUEEXPR " in tree else ())}
+
+
+def has_scan(plan: str) -> bool:
+    return _SCAN.search(plan) is not None
 
 
 class Recorder(Sandbox):
@@ -76,7 +78,7 @@ class Recorder(Sandbox):
         return super().on_tree(title, tree, stack)
 
     def _on_plan(self, tree: str, stack: str) -> None:
-        self.functions.update(_FUNCTION.findall(tree), NEXTVAL if "{NEXTVALUEEXPR " in tree else ())
+        self.functions |= functions_in(tree)
         if not relations_in(tree):
             return
         shape = _ESTIMATE.sub("", _VALUE.sub(":constvalue 1 [ 0 ]", tree))
@@ -84,7 +86,7 @@ class Recorder(Sandbox):
         self._bytes += len(shape) if self.is_last_plan_new else 0
         self.planners.setdefault(shape, set()).add(self._planning.pop(len(stack), ""))
         executions = self.plans.setdefault(shape, {})
-        if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not _SCAN.search(shape):
+        if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not has_scan(shape):
             self.plans[shape] = None
         elif executions is not None and (values := tuple(_VALUE.findall(tree))) not in executions:
             executions[values] = None
@@ -117,61 +119,6 @@ class Recorder(Sandbox):
             if self._notice_bytes >= MAX_NOTICE_BYTES:
                 message = "the statement's further notices are left out"
                 self.notices.append({"severity": "WARNING", "sqlstate": "01000", "message": message})
-
-
-class BlockRecorder(Recorder):
-    """Also lets a DO block change the schema. Such a run only finds out which statements the gateway must replay.
-    Calls of the functions with the ids `effectful` must be replayed too."""
-
-    def __init__(self, effectful: set[str], is_replayed: bool, has_rows: bool) -> None:
-        super().__init__()
-        self._effectful, self._is_replayed, self._has_rows = effectful, is_replayed, has_rows
-        self._recorded: list[str] = []
-        self._with_effects: set[str] = set()  # "" stands for any statement that was not recorded
-        self._with_variables = {""}
-
-    def on_message(self, fields: dict[str, str]) -> None:
-        is_own = fields["sqlstate"] == _STATEMENT and user_frames(fields.get("where", "")) == 1
-        if is_own and fields.get("more", "").isdecimal():
-            self._recorded[int(fields["more"]) :] = [fields.get("message", "")]
-        super().on_message(fields)
-
-    def _running(self, stack: str) -> str:
-        last = self._recorded[-1] if self._recorded else ""
-        return last if f'SQL statement "{last}"\nPL/pgSQL function inline_code_block ' in stack else ""
-
-    def _on_plan(self, tree: str, stack: str) -> None:
-        running = self._running(stack)
-        if not self._has_rows and ") WHERE pk." in stack and running.lstrip()[:5].lower() == "alter":
-            return  # the replay validates the new foreign key
-        super()._on_plan(tree, stack)
-        if "{MODIFYTABLE " in tree or not self._effectful.isdisjoint(_FUNCTION.findall(tree)):
-            self._with_effects.add(running)
-            self._is_exact = self._is_exact and not self._is_replayed
-
-    def _on_query(self, tree: str, stack: str) -> str:
-        if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{self._running(stack)}"'):
-            self._with_variables.add(self._running(stack))
-        return super()._on_query(tree, stack)
-
-    def _on_utility(self, utility: str, stack: str) -> str:
-        running = self._running(stack)
-        commands = {tokens[0].text for tokens in split_statements(running)}
-        if commands.isdisjoint(SCHEMA_CHANGES) or user_frames(stack) != 1 or _NO_SCHEMA_CHANGE.match(utility):
-            return super()._on_utility(utility, stack)
-        if is_on_database(running):
-            return "privileges ON DATABASE in a DO block: send the statement by itself"
-        self._with_effects.add(running)
-        self.changes_schema, self._is_exact = True, False
-        return ""
-
-    def replay(self, count: int) -> list[str]:
-        """Returns those of the first `count` statements that have an effect. Raises NotSupported."""
-        if self._with_effects & self._with_variables:
-            message = "a write with variables or INTO in a DO block that also changes the schema"
-            raise NotSupported(f"{message}: use two blocks, or EXECUTE format(…)")
-        scripts = [each for each in self._recorded[:count] if each in self._with_effects]
-        return [sql[each[0].start : each[-1].end] for sql in scripts for each in split_statements(sql)]
 
 
 class EventRecorder(Sandbox):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from itertools import pairwise
 
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.sql import text, tree
@@ -136,9 +137,12 @@ def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: 
 
 def ddl_time_literals(connection: PostgresConnection, sql: str) -> list[tuple[Token, str]]:
     """Does the same for DDL, so that all its plans and pages get one time. DDL has no tree, so each word is tried."""
+    strings = _strings(sql) if _RELATIVE_TIMES.search(sql) else []
+    bodies = {each.start for before, each in pairwise(tokenize(sql) if strings else ()) if before.text == "as"}
     lexemes = [
         Token(word[0], *word.span())
-        for each in (_strings(sql) if _RELATIVE_TIMES.search(sql) else [])
+        for each in strings
+        if each.start not in bodies
         for word in _RELATIVE_TIMES.finditer(sql, each.start, each.end)
     ]
     return [

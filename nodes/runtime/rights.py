@@ -147,7 +147,7 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
         return checked
     if statement.context.temp_schema or statement.context.refilled:
         raise Forbidden("an application may not use temporary schemas or write materialized views; nothing happened")
-    if statement.is_internal or statement.is_restore:
+    if statement.is_internal or statement.is_restore or statement.context.is_definer:
         raise Forbidden("an application may not mark its own statements as internal or restored; nothing happened")
     _require(application, READ)
     statement.lacks = tuple([right for right in (WRITE, SCHEMA) if right not in application.rights])

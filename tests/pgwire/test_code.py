@@ -41,6 +41,20 @@ DO $$ BEGIN DROP TABLE seen; END $$ -- fails
 DO $$ BEGIN DELETE FROM seen; EXCEPTION WHEN OTHERS THEN END $$ -- refused
 RESET ROLE
 SELECT * FROM seen ORDER BY id
+CREATE FUNCTION run(q TEXT) RETURNS TEXT LANGUAGE plpgsql AS 'BEGIN EXECUTE q; RETURN current_user; END'
+CREATE FUNCTION sudo(q TEXT) RETURNS BOOL SECURITY DEFINER RETURN run(q) <> 'visitor'
+BEGIN READ ONLY; SELECT run('CREATE TABLE undone ()') -- fails
+ROLLBACK; SET ROLE visitor
+SELECT run('DROP TABLE seen') -- fails
+SELECT sudo('CREATE SCHEMA "Own"; GRANT ALL ON SCHEMA "Own" TO visitor; CREATE TABLE "Own".theirs AS SELECT 1 AS a')
+SELECT run('CREATE TABLE "Own".undone ()'), sudo('CREATE TABLE undone ()') -- refused
+BEGIN ISOLATION LEVEL READ COMMITTED; SELECT run('SET search_path TO ''Own'', PUBLIC'), run('CREATE TABLE mine ()')
+COMMIT; SHOW search_path
+RESET ROLE; RESET search_path
+SELECT run('GRANT SELECT ON seen TO visitor; GRANT UPDATE ON seen TO visitor') IS NULL
+SELECT has_table_privilege('visitor', 'seen', each) FROM unnest('{select,update,delete}'::text[]) AS each
+DROP SCHEMA "Own" CASCADE; REVOKE ALL ON seen FROM visitor
+SELECT tablename, tableowner = 'visitor' FROM pg_tables WHERE schemaname = 'Own' ORDER BY 1
 CREATE SCHEMA other; CREATE TABLE other.seen (who TEXT)
 BEGIN; INSERT INTO notes VALUES (3); SET LOCAL search_path = other, public; COMMIT; SELECT count(*) FROM other.seen
 CREATE FUNCTION typed() RETURNS TEXT LANGUAGE plpgsql AS 'DECLARE v notes.n%TYPE := 1.5; BEGIN RETURN v; END'

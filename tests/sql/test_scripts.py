@@ -18,6 +18,7 @@ LONG_SCRIPTS = (
     "migrations",
     "routines",
     "blocks",
+    "routines_with_ddl",
     "deferred_triggers",
     "sandbox",
     "routine_definitions",

@@ -55,7 +55,7 @@ class Authorizer:
     def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, int]:
         roles = self._roles
         role = login = self.connect(user, context.session_role_id, context.database)
-        if context.refilled:  # a worker has chosen the owner of that view, and rights.py refuses this from others
+        if context.refilled or context.is_definer:  # a worker has chosen the owner; rights.py refuses this from others
             role = context.role_id
         elif context.role:
             if context.role not in roles.by_name:

@@ -20,6 +20,7 @@ from nodes.gateway.execution.gathering import GROWTH, MAX_UNSPILLED_BYTES, Gathe
 from nodes.gateway.execution.shard_reads import Fetched
 from nodes.postgres.code import CodeResult, Discovery, EvaluateCode
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.replay import Replayed
 from nodes.postgres.spilled import EvaluateSpilled
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
@@ -45,13 +46,15 @@ class CodeExecutor(SpillingExecutor):
         super().__init__(parent)
         access = self._reads.access
         modes = access.modes if isinstance(access, LockingAccess) else {}
-        self._discovery = Discovery(self._bound.kind == BLOCK, modes, events, FIRST_TIMEOUT_MS)
+        self._discovery = Discovery(
+            self._bound.kind == BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
+        )
         self._rows: list[dict[bytes, None]] = [{} for _ in self._plan.tables]
         self._is_spilled = self._has_new_rows = False
         self._narrow_runs = 0
         if self._plan.context.role_id != ADMIN:  # EXPLAIN must not count the rows that only a function's owner may read
             self._reads.log = None
-        self.replay: list[str] = []  # see blocks.py
+        self.replay: list[Replayed] = []
         self._known: set[bytes] = set()  # `Discovery.known` before the last run
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all
 

@@ -28,6 +28,7 @@ from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, Snap
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
+from nodes.postgres.replay import Replayed
 from nodes.sql.plan import CALL, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large
 from txstore.errors import BadRequest, LockLost, NotSupported, StoreError, TooLarge
@@ -57,7 +58,7 @@ class Executor:
         self._search = _LOCK_RANGES
         self._running: Statement | None = None  # deferred triggers see its session
         self.may_replay = False
-        self.replay: list[str] = []  # see blocks.py
+        self.replay: list[Replayed] = []  # see replay.py
 
     async def run(self, bounds: list[BoundStatement]) -> Results:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
@@ -129,7 +130,7 @@ class Executor:
         code = CodeExecutor(executor, [])
         result = await code.run()
         if code.replay and not self.may_replay:
-            raise NotSupported("a DO block that changes the schema beside other statements: send it alone")
+            raise NotSupported("code that changes the schema beside other statements: send it alone")
         self.replay = code.replay
         return result
 
@@ -205,7 +206,7 @@ class Executor:
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline, 0, access.catalog)
             on_planned(bounds)
-            is_abandoned = False
+            is_abandoned, self.replay = False, []
             try:
                 if uses_snapshots and _is_plain_query(bounds[0]):
                     return await self._read_committed(access, bounds)

@@ -88,12 +88,16 @@ class TransactionalDdl:
                     raise
         return results
 
-    async def _change(self, statement: Statement, now_us: int, deadline: int) -> _TxnSchemaChanger:
+    async def run_grants(self, statements: list[Statement], now_us: int, deadline: int) -> None:
+        """Makes one change of GRANTs that have the same context."""
+        await self._change(statements[0], now_us, deadline, *statements[1:])
+
+    async def _change(self, statement: Statement, now_us: int, deadline: int, *more: Statement) -> _TxnSchemaChanger:
         if self.reserved - self.last_version < MIN_SPARE and not is_truncate(statement.sql):
             await self.reserve(MIN_SPARE, deadline)
         self.access.note_context(statement.context)
         written = self.access.written
-        changer = _TxnSchemaChanger(self, statement, deadline, statement.now_us or now_us)
+        changer = _TxnSchemaChanger(self, [statement, *more], deadline, statement.now_us or now_us)
         await changer.run(await self.access.with_verified_errors(changer.plan(), deadline), self.access)
         self.access.written = written | changer.deleted
         return changer
@@ -162,11 +166,13 @@ class TransactionalDdl:
 
 
 class _TxnSchemaChanger(SchemaChanger):
-    """Runs one statement. Its staged entries and its passes belong to the transaction, which locks their tables."""
+    """Makes one change. Its staged entries and its passes belong to the transaction, which locks their tables."""
 
-    def __init__(self, txn: TransactionalDdl, statement: Statement, deadline: int, now_us: int) -> None:
+    def __init__(self, txn: TransactionalDdl, statements: list[Statement], deadline: int, now_us: int) -> None:
         # Not even a library may keep a reserved name locked for its user.
-        super().__init__(txn.gateway, [replace(statement, is_internal=False)], txn.user, deadline, now_us)
+        super().__init__(
+            txn.gateway, [replace(each, is_internal=False) for each in statements], txn.user, deadline, now_us
+        )
         self._txn = txn
         self.fill: Fill | None = None  # of its last plan
         self._sequences = txn.sequences

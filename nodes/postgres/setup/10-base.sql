@@ -103,13 +103,14 @@ DO $$ DECLARE name text; each record; BEGIN
             RETURN NULL;
         END IF;
         RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/reference/sql.md', $1)$b$);
-    CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY SELECT shown.*
-        FROM txstore_real_pg_show_all_settings() AS s, json_extract_path_text(txstore_session(), 'settings', lower(s.name COLLATE "C"))
-            AS own, json_populate_record(ROW(s.*)::pg_settings, json_build_object('setting', CASE
-                WHEN own ~ '^\d+ *[a-z]+$' AND s.unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
-                WHEN own ~ '^\d+ *.B$' AND s.unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
-                ELSE coalesce(own, s.setting) END)) AS shown
-        WHERE own IS NOT NULL OR txstore_shares_setting(s.name)$b$);
+    CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY WITH known AS MATERIALIZED (
+            SELECT ROW(s.*)::pg_settings AS s, own FROM txstore_real_pg_show_all_settings() AS s,
+                jsonb_object_field_text((SELECT txstore_session()::jsonb -> 'settings'), lower(s.name COLLATE "C")) AS own
+            WHERE own IS NOT NULL OR txstore_shares_setting(s.name))
+        SELECT shown.* FROM known, json_populate_record(s, json_build_object('setting', CASE
+                WHEN own ~ '^\d+ *[a-z]+$' AND (s).unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
+                WHEN own ~ '^\d+ *.B$' AND (s).unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
+                ELSE coalesce(own, (s).setting) END)) AS shown$b$);
     FOR each IN SELECT oid, proargtypes AS types, pronargs AS n FROM pg_proc WHERE proname = 'has_database_privilege' LOOP
         CALL txstore_replace(each.oid, format('RETURN txstore_has_database_privilege(%s, %s, $%s)',
             CASE WHEN each.n = 2 THEN 'CURRENT_USER' WHEN each.types[0] = 'oid'::regtype THEN 'pg_get_userbyid($1)' ELSE '$1' END,

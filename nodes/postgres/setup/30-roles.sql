@@ -27,6 +27,10 @@ CREATE PROCEDURE pg_catalog.txstore_set_roles(version int8, roles jsonb, admin o
         FROM (TABLE wanted EXCEPT SELECT roleid, member FROM pg_auth_members) AS added;
 END $$;
 
+-- The login has all privileges, and takes no grants. So tools that copy privileges must skip it, as they do a superuser.
+DO $$ BEGIN EXECUTE 'CREATE OR REPLACE VIEW pg_catalog.pg_roles AS '
+    || replace(pg_get_viewdef('pg_roles'), 'pg_authid.rolsuper', $r$rolsuper OR rolname = 'txstore' AS rolsuper$r$); END $$;
+
 -- Takes ids, because another worker may have renamed the roles meanwhile.
 CREATE PROCEDURE pg_catalog.txstore_set_role(role regrole, session_role regrole) LANGUAGE plpgsql AS $$ BEGIN
     EXECUTE pg_catalog.format('SET LOCAL txstore.role = %s; SET LOCAL txstore.session_role = %s; SET LOCAL ROLE %s',

@@ -31,7 +31,7 @@ CREATE FUNCTION pg_catalog.txstore_describe_routine(id oid, kind text) RETURNS j
 DECLARE name text := txstore_routine_name(id) || txstore_arguments(id); BEGIN RETURN (
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
         'script', CASE kind WHEN 'aggregate' THEN txstore_aggregate(p)
-            ELSE 'CREATE' || substr(pg_get_functiondef(id), length('CREATE OR REPLACE ')) END
+            ELSE 'CREATE' || substr(txstore_real_pg_get_functiondef(id), length('CREATE OR REPLACE ')) END
             || txstore_comment('ROUTINE ' || name, obj_description(id, 'pg_proc')),
         'overloads', EXISTS (SELECT FROM pg_proc AS o WHERE proname = p.proname
             AND (oid < 16384 OR oid IN (SELECT m.id FROM txstore_members AS m))),
@@ -79,20 +79,11 @@ CREATE PROCEDURE pg_catalog.txstore_unmute() SECURITY DEFINER LANGUAGE plpgsql
     UPDATE pg_class SET relchecks = relchecks WHERE oid = ANY(ARRAY(TABLE muted));
 END $$;
 
--- The next three functions report to recorder.py. This one gets each row that a statement tries to write.
+-- The next two functions report to recorder.py. This one gets each row that a statement tries to write.
 CREATE FUNCTION pg_catalog.txstore_version(target int, fields record) RETURNS bool STABLE LANGUAGE plpgsql
     SET TimeZone = 'UTC' SET DateStyle = 'ISO' SET IntervalStyle = 'postgres' AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX002' USING MESSAGE = fields, DETAIL = target;
     RETURN true;
-END $$;
-
--- Gets each statement of a DO block before it runs. An exception undoes the count, but not the report.
-CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STABLE STRICT SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$
-DECLARE number int := txstore_real_current_setting('txstore.recorded'); BEGIN
-    RAISE LOG SQLSTATE 'TX003' USING MESSAGE = statement, DETAIL = number;
-    PERFORM txstore_real_set_config('txstore.recorded', (number + 1)::text, true);
-    RETURN statement;
 END $$;
 
 CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger STABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$ BEGIN

@@ -43,10 +43,11 @@ UPDATE pg_proc SET prosrc = format(CASE lanname WHEN 'sql' THEN 'SELECT txstore_
         ELSE E'BEGIN PERFORM txstore_refuse_code(false); %s\n; END' END, prosrc)
     FROM pg_language AS l WHERE l.oid = prolang AND prokind = 'p' AND prosecdef;
 
--- No routine of a user may change the schema, or pass for one of ours. Tools do not see this trigger.
+-- No routine of a user may pass for one of ours, or change the schema before txstore_begin_recording.
+-- Tools do not see this trigger.
 CREATE FUNCTION pg_catalog.txstore_check_ddl() RETURNS event_trigger LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    PERFORM txstore_refuse_code(true);
+    IF txstore_real_current_setting('log_parameter_max_length') <> '1B' THEN PERFORM txstore_refuse_code(true); END IF;
     IF TG_TAG !~ 'FUNCTION|PROCEDURE|ROUTINE' THEN
         RETURN;
     ELSIF EXISTS (SELECT FROM pg_proc WHERE proname LIKE 'txstore\_%' AND oid >= 16384) THEN

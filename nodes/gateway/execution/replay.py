@@ -1,0 +1,64 @@
+"""Carries out the schema changes of a function or a DO block (decision 021).
+
+PostgreSQL has run the code, and rolled it back. Its transaction now replays the statements that had an effect, as if
+the client had sent them. So they get the same locks, passes and checks of privileges.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.transactional_ddl import TransactionalDdl
+from nodes.postgres.replay import Replayed
+from nodes.sql.prepare import refuse_locks_on_system_tables
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported
+from txstore.protocol.classifier import DDL
+from txstore.protocol.effects import NEEDS_LOCK
+from txstore.protocol.requests import Statement
+
+MAX_GRANTS = 100  # in one change
+_OF_OWN_TEXT = ("position", NEEDS_LOCK)  # these details of an error would be wrong for the client's
+
+
+async def replay(
+    ddl: TransactionalDdl, statement: Statement, steps: list[Replayed], now_us: int, deadline: int
+) -> None:
+    """After an error, the transaction must go back to a savepoint."""
+    access, executor = ddl.access, Executor(ddl.gateway, ddl.access, ddl.user, deadline)
+    access.returns_effects = False  # the results of the replay do not reach the session
+    plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
+    plain.is_internal = plain.appends_timestamp = False
+    try:
+        for batch in _batches(steps):
+            nested = [replace(plain, sql=step.sql, context=step.context) for step in batch]
+            bounds = await ddl.gateway.statements.plan(nested, now_us, ddl.user, deadline, 0, access.catalog)
+            refuse_locks_on_system_tables(bounds, ddl.user)
+            if len(nested) > 1:
+                await ddl.run_grants(nested, now_us, deadline)
+            elif bounds[0].kind == DDL:
+                await ddl.run(nested, now_us, deadline)
+            else:
+                await executor.run_with_locks(nested, now_us, lambda bounds: None, bounds)
+    except (BadRequest, ConstraintViolation) as error:
+        error.info.detail = {key: value for key, value in error.info.detail.items() if key not in _OF_OWN_TEXT}
+        if error.info.sqlstate[:2] in ("22", "23") and steps[0].may_be_caught:
+            message = f"an exception handler around a schema change that the stored rows refuse ({error})"
+            raise NotSupported(f"{message}: correct the rows") from None
+        raise
+
+
+def _batches(steps: list[Replayed]) -> list[list[Replayed]]:
+    """Code that copies privileges has dozens of GRANTs for each table."""
+    batches: list[list[Replayed]] = []
+    for step in steps:
+        last = batches[-1] if batches else []
+        if 0 < len(last) < MAX_GRANTS and last[0].context == step.context and _is_grant(last[0]) and _is_grant(step):
+            last.append(step)
+        else:
+            batches.append([step])
+    return batches
+
+
+def _is_grant(step: Replayed) -> bool:
+    return step.sql[:5].lower() == "grant"

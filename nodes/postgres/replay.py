@@ -1,0 +1,220 @@
+"""Finds the statements that the gateway must replay for code that changes the schema (decision 021).
+
+Recorded statements nest, because they call functions. One that contains DDL is replaced by its parts. Any other one
+is replayed as a whole, if it had an effect.
+
+*Invariant*: each effect belongs to exactly one replayed statement, or else the code is refused. Code can record any
+text, but only under its own role. A replay has a single role, so nobody can change what a definer's statements find.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.postgres.bodies import SCHEMA_CHANGES
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.grants import is_on_database
+from nodes.postgres.recorder import Recorder, functions_in, has_scan
+from nodes.postgres.sandbox import is_raised_by, relations_in, user_frames, utility_of
+from nodes.sql.text import identifiers_in
+from txstore.errors import NotSupported
+from txstore.protocol.database_commands import schemas_in
+from txstore.protocol.lexer import split_statements
+from txstore.protocol.requests import StatementContext
+
+_STATEMENT = "TX003"  # see setup/41-replay.sql
+_RECORD_BYTES = 500
+_NO_SCHEMA_CHANGE = re.compile(
+    r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
+)
+_EFFECTFUL = {"nextval", "setval", "pg_notify"}
+_UNREPEATABLE = re.compile(r"random|uuidv|uuid_generate_v[14]|gen_salt|clock_timestamp|timeofday|array_s(ample|huffle)")
+
+
+class Replayed(msgspec.Struct, array_like=True):
+    sql: str
+    context: StatementContext
+    may_be_caught: bool  # the code has an exception handler
+
+
+class _Record(msgspec.Struct, eq=False):
+    """Describes one execution of a statement. Its plans include those of the unrecorded statements within it."""
+
+    sql: str = ""
+    role: str = ""
+    search_path: str = ""
+    styles: str = ""
+    depth: int = 0  # the number of routines around it
+    parent: _Record | None = None
+    has_begun: bool = False
+    is_ddl: bool = False
+    contains_ddl: bool = False
+    has_variables: bool = False
+    has_nested_writes: bool = False
+    functions: set[str] = set()
+    written: set[str] = set()  # the ids of all relations in its writes
+    scanned: dict[str, int] = {}  # when it last read each relation
+    time: int = 0
+
+    def is_in(self, stack: str) -> bool:
+        frame = f'SQL statement "{self.sql}"\n'
+        while frame in stack:
+            stack = stack.partition(frame)[2]
+            if user_frames(stack) == self.depth:
+                return True
+        return False
+
+    @property
+    def whole(self) -> _Record:
+        """Returns the outermost statement around it that contains no DDL, or itself."""
+        return self if self.parent is None or self.parent.contains_ddl else self.parent.whole
+
+
+class ReplayRecorder(Recorder):
+    """Also lets code change the schema. Only a run that `is_replayed`, and so expects that, can tell its `replay`."""
+
+    def __init__(self, database: EmbeddedDatabase, is_replayed: bool, has_rows: bool) -> None:
+        super().__init__()
+        self._database, self._is_replayed, self._has_rows = database, is_replayed, has_rows
+        self._running = self._top = _Record(contains_ddl=True)
+        self._records = [self._top]
+        self._marks: list[_Record | None] = []  # without those that an exception has undone
+
+    def begin(self, allows_ddl: bool) -> None:
+        """Call it with the statement's settings. A read may as well fail at its first DDL, because it comes again."""
+        call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
+        self._top.styles = self._database.connection.rows(f"{call}; SELECT pg_catalog.txstore_styles()")[0][0]
+
+    # -- during the run
+
+    def on_message(self, fields: dict[str, str]) -> None:
+        stack = fields.get("where", "")
+        if fields["sqlstate"] != _STATEMENT:
+            super().on_message(fields)
+        elif is_raised_by("txstore_mark", stack):
+            self._running.has_begun = True
+            self._innermost(stack)
+            if self._is_replayed:
+                self._marks[int(fields["message"]) :] = [None]
+                self._bytes += _RECORD_BYTES
+        elif is_raised_by("txstore_record", stack):
+            sql, role, path, styles = msgspec.json.decode(fields["message"])
+            self._running = _Record(sql, role, path, styles, user_frames(stack), self._running, time=len(self._records))
+            if self._is_replayed:
+                self._marks[-1] = self._running
+                self._records.append(self._running)
+                self._bytes += len(fields["message"])
+
+    def _innermost(self, stack: str) -> _Record:
+        """Also forgets the statements that have ended."""
+        record = self._running
+        while record.parent is not None and not record.is_in(stack):
+            if record.has_begun:
+                self._running = record.parent
+            record = record.parent
+        record.has_begun = True
+        return record
+
+    def on_tree(self, title: str, tree: str, stack: str) -> str:
+        if (utility := utility_of(tree)) and " :relpersistence t " in tree:
+            return "creating a temporary object in a function or a DO block: create it before"
+        record = self._innermost(stack)
+        if utility == "CALLSTMT":
+            record.functions |= functions_in(tree)
+        if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{record.sql}"'):
+            record.has_variables = True
+        return super().on_tree(title, tree, stack)
+
+    def _on_plan(self, tree: str, stack: str) -> None:
+        record = self._innermost(stack)
+        if not self._has_rows and ") WHERE pk." in stack and record.sql.lstrip()[:5].lower() == "alter":
+            return  # the replay validates the new foreign key
+        super()._on_plan(tree, stack)
+        record.functions |= functions_in(tree)
+        if has_scan(tree):
+            record.scanned |= dict.fromkeys(relations_in(tree), len(self._records))
+        if "{MODIFYTABLE " in tree:
+            record.written.update(relations_in(tree))
+            record.has_nested_writes |= user_frames(stack) > record.depth
+            self._is_exact = self._is_exact and not self._is_replayed
+
+    def _on_utility(self, utility: str, stack: str) -> str:
+        record = self._innermost(stack)
+        is_ddl = any(tokens[0].text in SCHEMA_CHANGES for tokens in split_statements(record.sql))
+        if not is_ddl or user_frames(stack) != record.depth or _NO_SCHEMA_CHANGE.match(utility):
+            return super()._on_utility(utility, stack)
+        if is_on_database(record.sql):
+            return "privileges ON DATABASE in a function or a DO block: send the statement by itself"
+        temp_schema = self._database.context.temp_schema
+        is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
+        if is_misplaced and any(tokens[0].text == "create" for tokens in split_statements(record.sql)):
+            return "CREATE in a function while the session has a temporary schema: use another session"
+        record.is_ddl, self.changes_schema, self._is_exact = True, True, False
+        while record.parent is not None:
+            record = record.parent
+            record.contains_ddl = True
+        return ""
+
+    # -- after the run
+
+    def replay(self, may_be_caught: bool) -> list[Replayed]:
+        """Call it before the rollback. Raises NotSupported."""
+        connection, ids = self._database.connection, ",".join(self.functions)
+        names = dict(connection.rows(f"SELECT oid, proname FROM pg_proc WHERE oid = ANY('{{{ids}}}')"))
+        kept = {self._top, *self._marks[: int(connection.rows("SHOW txstore.recorded")[0][0])]}
+        calls: dict[_Record, set[str]] = {}
+        for each in self._records:
+            calls.setdefault(each.whole, set()).update([names.get(id, "") for id in each.functions])
+            each.whole.written |= each.written
+            if each not in kept and each.has_nested_writes:  # their plans stay cached, and may have run again
+                raise _refusal("an exception handler around a function or a trigger that writes", "split the work")
+        effectful = [each for each in calls if each.is_ddl or each.written or calls[each] & _EFFECTFUL]
+        chosen = [each for each in effectful if each in kept]
+        if len({each.role for each in effectful if each is not self._top}) > 1:  # code can make its own look undone
+            raise _refusal("changes under several roles", "call a SECURITY DEFINER function by itself")
+        for each in chosen:
+            self._check(each, calls[each])
+        self._refuse_reading_back(chosen, calls)
+        return [
+            Replayed(each.sql[tokens[0].start : tokens[-1].end], self._context_of(each), may_be_caught)
+            for each in chosen
+            for tokens in split_statements(each.sql)
+        ]
+
+    def _check(self, record: _Record, calls: set[str]) -> None:
+        if record.contains_ddl or record.has_variables:
+            what = "a write with variables or INTO, or outside the function that has the DDL,"
+            raise _refusal(what, "send it separately, or use EXECUTE format(…)")
+        if record.styles != self._top.styles:
+            raise _refusal("a change of the time zone, a style or a threshold", "use SET before it")
+        if "set_config" in calls and len(list(split_statements(record.sql))) > 1:
+            raise _refusal("set_config beside other statements of one EXECUTE", "give it its own")
+
+    def _refuse_reading_back(self, chosen: list[_Record], calls: dict[_Record, set[str]]) -> None:
+        """The replay gets other random values, and other sessions may draw from an existing table's sequence."""
+        others = calls.keys() - set(chosen)
+        read = dict(sorted(item for each in self._records if each.whole in others for item in each.scanned.items()))
+        asks_sequences = any(calls[each] & {"currval", "lastval"} for each in others)
+        written = set[str]()  # a later write may copy the values
+        for each in reversed(chosen):
+            written |= each.written
+            draws = "nextval" in calls[each] and (not each.written or any(map(self._database.entry_of, each.written)))
+            is_read = any(read.get(id, 0) > each.time for id in (read if each.is_ddl else written))
+            words = identifiers_in(each.sql) if each.is_ddl else set()  # no plan shows how ALTER fills a column
+            is_random = any(map(_UNREPEATABLE.search, calls[each] | words if "alter" in words else calls[each]))
+            if (is_read and (draws or is_random)) or (draws and asks_sequences):
+                raise _refusal("reading back random values or new ids", "read them in a later statement")
+
+    def _context_of(self, record: _Record) -> StatementContext:
+        context, role = self._database.context, self._database.roles.by_name.get(record.role)
+        if role is None:
+            raise _refusal(f"the role {record.role}, which is internal or was just renamed,", "try again")
+        path = [record.role if it == "$user" else it for it in schemas_in(record.search_path) if it != "pg_temp"]
+        return replace(context, search_path=tuple(path), role_id=role.id, is_definer=role.id != context.role_id)
+
+
+def _refusal(what: str, advice: str) -> NotSupported:
+    return NotSupported(f"{what} in code that also changes the schema: {advice}")
