@@ -18,7 +18,8 @@ from nodes.postgres.bodies import SCHEMA_CHANGES
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.grants import is_on_database
 from nodes.postgres.recorder import Recorder, functions_in, has_scan
-from nodes.postgres.sandbox import is_raised_by, relations_in, user_frames, utility_of
+from nodes.postgres.sandbox import is_raised_by, relations_in, routines_in, user_frames, utility_of
+from nodes.sql.schema import ROUTINES
 from nodes.sql.text import identifiers_in
 from txstore.errors import NotSupported
 from txstore.protocol.database_commands import schemas_in
@@ -81,6 +82,7 @@ class ReplayRecorder(Recorder):
         self._database, self._is_replayed, self._has_rows = database, is_replayed, has_rows
         self._running = self._top = _Record(contains_ddl=True)
         self._records = [self._top]
+        self._routines: set[str] = set()  # the names in all stacks
         self._marks: list[_Record | None] = []  # without those that an exception has undone
 
     def begin(self, allows_ddl: bool) -> None:
@@ -110,6 +112,8 @@ class ReplayRecorder(Recorder):
 
     def _innermost(self, stack: str) -> _Record:
         """Also forgets the statements that have ended."""
+        if self._is_replayed:
+            self._routines |= routines_in(stack)
         record = self._running
         while record.parent is not None and not record.is_in(stack):
             if record.has_begun:
@@ -163,7 +167,8 @@ class ReplayRecorder(Recorder):
     def replay(self, may_be_caught: bool) -> list[Replayed]:
         """Call it before the rollback. Raises NotSupported."""
         connection, ids = self._database.connection, ",".join(self.functions)
-        names = dict(connection.rows(f"SELECT oid, proname FROM pg_proc WHERE oid = ANY('{{{ids}}}')"))
+        query = f"SELECT oid, proname FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) ANY('{{{ids}}}')"
+        names = dict(connection.rows(query))  # under the client's search path
         kept = {self._top, *self._marks[: int(connection.rows("SHOW txstore.recorded")[0][0])]}
         calls: dict[_Record, set[str]] = {}
         for each in self._records:
@@ -178,11 +183,27 @@ class ReplayRecorder(Recorder):
         for each in chosen:
             self._check(each, calls[each])
         self._refuse_reading_back(chosen, calls)
+        if chosen:
+            self._refuse_untrusted_code(self._context_of(chosen[0]).role_id)
         return [
             Replayed(each.sql[tokens[0].start : tokens[-1].end], self._context_of(each), may_be_caught)
             for each in chosen
             for tokens in split_statements(each.sql)
         ]
+
+    def _refuse_untrusted_code(self, role: int) -> None:
+        """By adding lines to its stack, code could pass off its writes as part of a definer's failed statement. The
+        definer would then act on writes that the replay leaves out."""
+        database, roles = self._database, self._database.roles
+        if roles.is_member(database.context.role_id, role):
+            return
+        owners = [
+            roles.effective(each.privileges).owner
+            for each in database.entries.by_name.values()
+            if each.kind in ROUTINES and each.short_name.partition('"')[0] in self._routines
+        ]
+        if "inline_code_block" in self._routines or not all(roles.is_member(each, role) for each in owners):
+            raise _refusal("a SECURITY DEFINER function beside the code of another role", "call it by itself")
 
     def _check(self, record: _Record, calls: set[str]) -> None:
         if record.contains_ddl or record.has_variables:

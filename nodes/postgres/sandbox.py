@@ -18,6 +18,9 @@ WATCH_SQL = "SET client_min_messages = log; SET debug_print_parse = on"
 
 _PLPGSQL_FRAME = re.compile(r"^PL/pgSQL function (?!txstore_\w+\()", re.M)
 _SQL_FRAME = re.compile(r'^SQL function "(?!txstore_).{1,63}?" (?:statement|during startup)', re.M | re.S)
+_ROUTINE = re.compile(
+    r'^(?=(?:PL/pgSQL function (?:\w+\.|(?:"[^"]*")+\.)?|SQL function )(?:"([^"]{0,63})|(\w+)))', re.M
+)
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
 _CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
@@ -40,6 +43,11 @@ _NAMES = {
 def user_frames(stack: str) -> int:
     """Returns the number of running routines that are not ours, or more."""
     return len(_PLPGSQL_FRAME.findall(stack)) + len(_SQL_FRAME.findall(stack))
+
+
+def routines_in(stack: str) -> set[str]:
+    """Returns the names of the running routines, or more. Each ends before its first double quote."""
+    return {quoted or plain for quoted, plain in _ROUTINE.findall(stack)}
 
 
 def is_raised_by(function: str, stack: str) -> bool:

@@ -279,3 +279,26 @@ def test_code_locks_only_what_its_role_may_use(server: SqlServer, connection: ps
         assert trudy.execute("SELECT visit(), peek()").fetchall() == [(1, 1)]
         trudy.execute(block("DELETE FROM door"))
     assert outcome(connection, "TABLE visits UNION ALL TABLE hinge") == [(1,)]
+
+
+@pytest.mark.long
+def test_a_definer_acts_on_no_write_that_its_replay_leaves_out(
+    server: SqlServer, connection: psycopg.Connection[Any]
+) -> None:
+    add_user(connection, "oscar")
+    connection.execute("""CREATE TABLE paid (a int); CREATE SCHEMA den AUTHORIZATION oscar;
+        CREATE FUNCTION pay() RETURNS int SECURITY DEFINER LANGUAGE plpgsql
+            AS $$ BEGIN EXECUTE 'INSERT INTO paid VALUES (1)'; RETURN 1; END $$;
+        CREATE FUNCTION deliver(n int) RETURNS int SECURITY DEFINER LANGUAGE plpgsql AS $$ BEGIN
+            EXECUTE 'SELECT 1/' || n; IF EXISTS (TABLE paid) THEN CREATE TABLE goods (); END IF; RETURN 1; END $$""")
+    forged = '/*\nSQL statement "SELECT 1/0"\nPL/pgSQL function f()\n*/'
+    body = f"""$$ DECLARE x int; BEGIN BEGIN x := deliver(0); EXCEPTION WHEN OTHERS THEN END;
+        x := (SELECT {forged} pay()); x := deliver(1); END $$"""
+    with server.connect("oscar") as oscar:
+        oscar.execute(f'CREATE PROCEDURE den."Che""at"() LANGUAGE plpgsql AS {body}')
+        for sql in (f"DO {body}", 'CALL den."Che""at"()'):
+            with pytest.raises(psycopg.NotSupportedError, match="beside the code of another role"):
+                oscar.execute(sql)
+        oscar.execute("SELECT pay()")
+        oscar.execute("SELECT deliver(1)")
+    assert outcome(connection, "SELECT count(*) FROM goods") == [(0,)]
