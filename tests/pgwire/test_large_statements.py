@@ -153,6 +153,7 @@ def test_a_large_skip_locked_with_a_small_cascade_waits_for_nobody(server, conne
     connection.execute("DROP TABLE job")
 
 
+@pytest.mark.long
 def test_skip_locked_takes_a_bounded_number_of_row_locks(server, connection):
     connection.execute("CREATE TABLE queue (id int PRIMARY KEY)")
     connection.execute("INSERT INTO queue SELECT generate_series(1, 1200)")

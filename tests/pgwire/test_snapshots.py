@@ -54,6 +54,7 @@ def everything(reader: Connection) -> list[Any]:
         long("DROP SCHEMA snap CASCADE"),
     ],
 )
+@pytest.mark.long
 def test_a_read_only_transaction_does_not_see_a_schema_change(
     connection: Connection, reader: Connection, change: str
 ) -> None:

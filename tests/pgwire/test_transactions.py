@@ -237,6 +237,7 @@ def test_a_result_that_waits_for_its_reader_is_cancelled(server, connection, tab
         assert raw.send()[-2:] == ["E 57014", "Z b'I'"]
 
 
+@pytest.mark.long
 def test_an_unlock_that_is_reported_as_cancelled_has_kept_its_lock(server: SqlServer, connection: Connection) -> None:
     with server.connect() as other, ThreadPoolExecutor(1) as pool:
         for key in range(7_000, 7_040):

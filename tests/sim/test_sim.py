@@ -27,7 +27,7 @@ COVERING_SEEDS = (
     BUSY_SEEDS[50], NOTE_SEEDS[21],
 )  # fmt: skip
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
-SHORT_PROFILES = ("shop", "mixed")
+SHORT_PROFILES = ("mixed",)
 KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "notes": NOTE_SEEDS, "shop": BUSY_SEEDS}
 
 

@@ -31,6 +31,7 @@ def tiny(path):
         yield databases
 
 
+@pytest.mark.long
 def test_a_round_of_random_statements_agrees_with_postgresql(tiny, path):
     fuzz_round = Round(tiny, FASTEST_ROUND + list(PATHS).index(path))
     fuzz_round.run()

@@ -7,6 +7,7 @@ import io
 import pytest
 
 from tests.sql.differential import StoreClient
+from tests.support.tiers import sampled
 from txstore.client import Cluster
 from txstore.errors import BadRequest
 from txstore.protocol.requests import Request, Statement
@@ -34,28 +35,32 @@ def test_a_library_statement_cannot_keep_a_reserved_name_locked(alice: Cluster) 
         txn.submit([Statement("CREATE TABLE txstore_new (id INT)", is_internal=True)])
 
 
-@pytest.mark.parametrize(
-    "sql",
-    [
-        "INSERT INTO txstore_kept VALUES (1, 1)",
-        "UPDATE Txstore_Kept SET v = 1",
-        "DELETE FROM txstore_kept",
-        "SELECT v FROM txstore_kept FOR UPDATE",
-        "SELECT 1 FROM mine JOIN txstore_kept USING (id) FOR UPDATE",
-        "WITH gone AS (DELETE FROM txstore_kept) SELECT 1",
-        "MERGE INTO txstore_kept USING mine ON true WHEN MATCHED THEN DELETE",
-        "DELETE FROM shown",
-        "SELECT setval('txstore_kept_id_seq', 5)",
-        "ALTER TABLE txstore_kept ADD COLUMN w INT",
-        "ALTER TABLE txstore_kept RENAME TO taken",
-        "ALTER TABLE mine RENAME TO txstore_mine",
-        "ALTER TABLE mine ADD FOREIGN KEY (v) REFERENCES txstore_kept",
-        "CREATE UNIQUE INDEX single ON txstore_kept (v)",
-        "TRUNCATE txstore_kept",
-        "DROP TABLE txstore_kept CASCADE",
-        "CREATE TABLE txstore_new (id INT PRIMARY KEY)",
-    ],
-)
+CHANGES = [
+    "INSERT INTO txstore_kept VALUES (1, 1)",
+    "UPDATE Txstore_Kept SET v = 1",
+    "DELETE FROM txstore_kept",
+    "SELECT v FROM txstore_kept FOR UPDATE",
+    "SELECT 1 FROM mine JOIN txstore_kept USING (id) FOR UPDATE",
+    "WITH gone AS (DELETE FROM txstore_kept) SELECT 1",
+    "MERGE INTO txstore_kept USING mine ON true WHEN MATCHED THEN DELETE",
+    "DELETE FROM shown",
+    "SELECT setval('txstore_kept_id_seq', 5)",
+    "ALTER TABLE txstore_kept ADD COLUMN w INT",
+    "ALTER TABLE txstore_kept RENAME TO taken",
+    "ALTER TABLE mine RENAME TO txstore_mine",
+    "ALTER TABLE mine ADD FOREIGN KEY (v) REFERENCES txstore_kept",
+    "CREATE UNIQUE INDEX single ON txstore_kept (v)",
+    "TRUNCATE txstore_kept",
+    "DROP TABLE txstore_kept CASCADE",
+    "CREATE TABLE txstore_new (id INT PRIMARY KEY)",
+]
+
+
+def test_a_user_may_not_change_reserved_tables(alice: Cluster) -> None:
+    assert [sql for sql in CHANGES if not is_denied(alice, Statement(sql))] == []
+
+
+@pytest.mark.parametrize("sql", sampled(CHANGES, 9))
 def test_only_a_program_may_change_reserved_tables(store: StoreClient, alice: Cluster, sql: str) -> None:
     assert is_denied(alice, Statement(sql))
     store.execute(sql)

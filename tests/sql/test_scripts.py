@@ -16,6 +16,8 @@ from tests.support.tiers import long
 LONG_SCRIPTS = (
     "schema_changes",
     "migrations",
+    "altered_types",
+    "clocks",
     "routines",
     "blocks",
     "routines_with_ddl",

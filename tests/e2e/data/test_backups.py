@@ -306,6 +306,7 @@ def test_a_wrong_transaction_is_found_and_undone_without_the_old_cluster(
 
 @pytest.mark.fuzz
 @pytest.mark.parametrize(("steps", "points"), [(40, 3), pytest.param(300, 25, marks=pytest.mark.long)])
+@pytest.mark.long
 def test_random_points_have_their_recorded_states(
     source: Cluster, archive: Archive, seed: int, steps: int, points: int
 ) -> None:

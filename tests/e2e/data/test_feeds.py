@@ -179,6 +179,7 @@ def test_schema_changes_continue_the_feed_or_end_it_with_an_error(cluster: Clust
         next(cluster.follow(table, position))
 
 
+@pytest.mark.long
 def test_a_consumer_that_was_away_too_long_gets_an_error(tmp_path: Any) -> None:
     constants = {"history_kept_ms": 1_000, "watermark_every_ms": 200}
     with (

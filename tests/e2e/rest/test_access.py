@@ -202,6 +202,7 @@ def test_revocation_applies_at_once_here_and_within_seconds_from_another_process
     eventually(lambda: elsewhere.request("GET", "/api/v1/cluster").status == 401)
 
 
+@pytest.mark.long
 def test_too_many_requests_get_retry_after(web: WebServer, apis: dict[str, ApiClient]) -> None:
     responses = [apis["nobody"].request("POST", "/api/v1/tokens", b"{}") for _ in range(51)]
     assert [response.status for response in responses] == [201] * 50 + [429]
