@@ -95,7 +95,7 @@ def _adapted(body: str, may_record: bool) -> str:
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
         elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
-            edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE}{sql}{_QUOTE}); {_MARK}{_EDGE}"))
+            edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
         elif records and _only_executes(tokens):
             rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
             edits.append((rest, f"{_EDGE}{_RECORD}(({_EDGE}{rest.text}{_EDGE})::text); {_MARK}{_EDGE}"))

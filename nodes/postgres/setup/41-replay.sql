@@ -55,7 +55,7 @@ END $$;
 -- Code that copies a function must not get these calls.
 ALTER FUNCTION pg_get_functiondef RENAME TO txstore_real_pg_get_functiondef;
 CREATE FUNCTION pg_catalog.pg_get_functiondef(oid) RETURNS text STABLE STRICT LANGUAGE sql RETURN (
-    SELECT string_agg(part, '' ORDER BY n) FROM regexp_split_to_table(txstore_real_pg_get_functiondef($1), '/\*txstore\*/|\$txstore\$')
+    SELECT string_agg(part, '' ORDER BY n) FROM regexp_split_to_table(txstore_real_pg_get_functiondef($1), '/\*txstore\*/| ?\$txstore\$ ?')
         WITH ORDINALITY AS p (part, n) WHERE n % 2 = 1);
 
 -- A query may call it for each object, and each custom plan would be reported.
