@@ -486,10 +486,11 @@ def _create(socket_dir: Path, database: str, locale: Locale, options: str = "") 
 
 def drop_database(socket_dir: Path, database: str) -> bool:
     """Returns whether it is gone. PostgreSQL waits for all its processes, of which one may be stuck."""
+    status = None
     with _in_template(socket_dir) as connection:
         connection.exec_(f"SET statement_timeout = {DROP_TIMEOUT_MS}".encode())
-        return connection.exec_(f"DROP DATABASE IF EXISTS {database} (FORCE)".encode()).status == ExecStatus.COMMAND_OK
-    return False
+        status = connection.exec_(f"DROP DATABASE IF EXISTS {database} (FORCE)".encode()).status
+    return status == ExecStatus.COMMAND_OK
 
 
 def _drop_unused(socket_dir: Path, connection: pq.abc.PGconn) -> None:
