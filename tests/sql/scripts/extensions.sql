@@ -23,7 +23,8 @@ CREATE EXTENSION btree_gin
 CREATE EXTENSION bloom
 CREATE EXTENSION fuzzystrmatch SCHEMA more
 CREATE EXTENSION pgcrypto
-CREATE EXTENSION "uuid-ossp" WITH SCHEMA pg_catalog
+CREATE EXTENSION "uuid-ossp" WITH SCHEMA pg_catalog -- refused
+CREATE EXTENSION "uuid-ossp" WITH SCHEMA public
 COMMENT ON EXTENSION pg_trgm IS 'it''s; near'
 SELECT extname, extversion, extnamespace::regnamespace::text, obj_description(oid, 'pg_extension') FROM pg_extension ORDER BY 1
 SELECT name, default_version, installed_version FROM pg_available_extensions WHERE name IN ('bloom', 'citext', 'btree_gist') ORDER BY 1
