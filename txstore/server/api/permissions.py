@@ -14,8 +14,8 @@ from rest_framework.request import Request
 
 from txstore.protocol import ids
 from txstore.protocol.workload import owner_of
-from txstore.server.accounts.admission import PERMISSIONS, READ_SOME, WRITE_SOME, is_admitted
 from txstore.server.models import OPERATE, READ, WRITE
+from txstore.server.roles.admission import PERMISSIONS, READ_SOME, WRITE_SOME, is_admitted
 
 RequiredPermissions = dict[str, str | tuple[str, ...]]
 

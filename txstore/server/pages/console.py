@@ -33,7 +33,7 @@ from txstore.protocol.requests import (
     Statement,
 )
 from txstore.server import store
-from txstore.server.accounts.admission import WRITE_SOME, is_admitted
+from txstore.server.roles.admission import WRITE_SOME, is_admitted
 
 TIMEOUT_S, LISTING_S = 30, 2
 MAX_CHARACTERS, MAX_STATEMENTS = 100_000, 100

@@ -18,9 +18,9 @@ from nodes.fairness import TimeSlicer
 from txstore.errors import StoreError, TooManyRequests, Unavailable
 from txstore.protocol.roles import FIRST_USER
 from txstore.server.accounts import scram
-from txstore.server.accounts.admission import PERMISSIONS, is_admitted
 from txstore.server.models import RoleOptions
 from txstore.server.pgwire.errors import FatalError
+from txstore.server.roles.admission import PERMISSIONS, is_admitted
 from txstore.server.state import follower, remote, replica, roles
 
 RECHECK_INTERVAL_S = 5.0

@@ -24,13 +24,13 @@ from txstore.errors import TooManyRequests
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json
 from txstore.server import store
-from txstore.server.accounts.admission import READ_SOME
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.transactions import AsOf, Params, Result, Sql, Statement
 from txstore.server.api.fields import Count, File, Input, Timestamp, doc, matching
 from txstore.server.api.permissions import TABLE_PERMISSIONS
 from txstore.server.api.validation import LARGE_BODY_BYTES
+from txstore.server.roles.admission import READ_SOME
 
 TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}

@@ -19,7 +19,6 @@ from txstore.protocol.json_values import result_to_json, time_to_json
 from txstore.protocol.requests import ACTIVE, COMMITTED
 from txstore.protocol.workload import TxnSearch
 from txstore.server import store
-from txstore.server.accounts.admission import READ_SOME, WRITE_SOME, is_admitted
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.endpoints.traces import TransactionQuery, Transactions
@@ -29,6 +28,7 @@ from txstore.server.api.validation import check_text
 from txstore.server.databases.models import NAME_PATTERN
 from txstore.server.databases.transaction import transact
 from txstore.server.models import READ, WRITE
+from txstore.server.roles.admission import READ_SOME, WRITE_SOME, is_admitted
 from txstore.server.tracing.databases import in_callers_trace
 
 MAX_STATEMENTS = 1_000

@@ -10,7 +10,6 @@ from txstore.protocol import ids, requests
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDECIDED
 from txstore.protocol.workload import is_transaction
 from txstore.server import store
-from txstore.server.accounts.admission import READ_SOME
 from txstore.server.api import fields
 from txstore.server.api.base import StoreView, endpoint
 from txstore.server.api.fields import Timestamp, doc, matching, timestamp
@@ -22,6 +21,7 @@ from txstore.server.api.permissions import (
 )
 from txstore.server.models import READ, WRITE
 from txstore.server.operations import audit
+from txstore.server.roles.admission import READ_SOME
 
 KEY_PATTERN = "[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}"
 IdOrKey = Annotated[

@@ -4,13 +4,13 @@ from collections.abc import Callable
 
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError
 from txstore.server.accounts import scram
-from txstore.server.accounts.role_editor import RoleChange, RoleEditor
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import TokenStream
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.portals import Portal
 from txstore.server.pgwire.session import SqlSession
 from txstore.server.pgwire.store.result_sets import ResultSet
+from txstore.server.roles.editor import RoleChange, RoleEditor
 from txstore.server.state import follower, roles
 
 Edit = Callable[[RoleEditor], None]
