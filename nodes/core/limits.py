@@ -19,9 +19,13 @@ STATEMENT_TIMEOUT = ErrorInfo("too_large", "canceling statement due to statement
 
 def may_run_inline(fragments: Sequence[Fragment]) -> bool:
     """Returns whether to try the event loop first, because there are few fragments and all use keys."""
+    return is_small_batch(fragments) and all(f.point or f.is_narrow for f in fragments)
+
+
+def is_small_batch(fragments: Sequence[Fragment]) -> bool:
     if len(fragments) > 1 and sum([len(fragment.params) for fragment in fragments]) > MAX_INLINE_VALUES:
         return False
-    return len(fragments) <= MAX_INLINE_FRAGMENTS and all(f.point or f.is_narrow for f in fragments)
+    return len(fragments) <= MAX_INLINE_FRAGMENTS
 
 
 def check_limits(images: Sequence[Image], replies: Sequence[ShardRows]) -> ErrorInfo | None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -83,15 +84,14 @@ class FeedServer:
         deadline = deadline_after(host.now, request.timeout_ms)
         waits_until = min(deadline, host.now + request.wait_ms // TICK_MS)
         cursor = feed.read_position(request.after)
-        await self._refresh_privileges(request, deadline)
-        table = await self._table(request, cursor, deadline)
-        self._gateway.statements.authorizer.check_feed(table, request)
+        table = await self._readable_table(request, cursor, deadline)
         start = AsOf(ts=cursor.ts) if cursor else as_of.parse(request.after) or AsOf()
         after = await self._timestamp(start, deadline)
         position, until = cursor or FeedPosition(after, table.id), None
         if (end := as_of.parse(request.until)) is not None:
             until = await self._timestamp(end, deadline)
             if until <= after:
+                table = await self._check_privileges(request, position, deadline)
                 return Changes(feed.columns_of(table), [], after, position.text)
         elif waits_until > host.now:
             table = await self._table(request, position, deadline)
@@ -128,9 +128,24 @@ class FeedServer:
             message = f"n{self._gateway.host.node} has too many open requests for changes"
             raise TooManyRequests(f"{message}; a user may have {MAX_OPEN_PER_USER}. Ask again later")
 
-    async def _refresh_privileges(self, request: ChangesRequest, deadline: int) -> None:
-        if not self._gateway.statements.authorizer.reads_all(request.user, request.role_id):
-            await self._gateway.statements.refresh_catalog(deadline)
+    async def _readable_table(self, request: ChangesRequest, position: FeedPosition | None, deadline: int) -> TableDef:
+        """Refuses a request before it waits. It may miss a recent REVOKE, so each answer needs `_check_privileges`."""
+        table = await self._table(request, position, deadline)
+        with suppress(BadRequest):  # a newer catalog may have the grant
+            self._gateway.statements.authorizer.check_feed(table, request)
+            return table
+        return await self._check_privileges(request, position, deadline)
+
+    async def _check_privileges(
+        self, request: ChangesRequest, position: FeedPosition | None, deadline: int
+    ) -> TableDef:
+        """Returns the table. A role that relies on grants waits for the newest catalog."""
+        statements = self._gateway.statements
+        if not statements.authorizer.reads_all(request.user, request.role_id):
+            await statements.refresh_catalog(deadline)
+        table = await self._table(request, position, deadline)
+        statements.authorizer.check_feed(table, request)
+        return table
 
     async def _table(self, request: ChangesRequest, position: FeedPosition | None, deadline: int) -> TableDef:
         """Returns the table from a catalog that is at least as new as the position."""
@@ -155,9 +170,7 @@ class FeedServer:
         """Reads streams until the page may be full, or the next one has other columns."""
         gateway, shards = self._gateway, self._gateway.host.shards
         ts = until or await self._timestamp(AsOf(), deadline)
-        await self._refresh_privileges(request, deadline)
-        table = await self._table(request, position, deadline)
-        gateway.statements.authorizer.check_feed(table, request)
+        table = await self._check_privileges(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)
         merge = MergeChanges(table.id, streams[0].columns if streams else feed.columns_of(table), [], ts, request.limit)
         for count, stream in enumerate(streams):

@@ -29,6 +29,7 @@ from nodes.gateway.base.tasks import Task, deadline_after
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.effects import has_last_writes
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.multi_step import CANCELLED, last_steps
 from nodes.gateway.execution.replay import replay
@@ -196,17 +197,17 @@ class InteractiveTxn:
         gateway = self._registry.gateway
         bounds = await gateway.statements.plan(statements, self._now_us, self.user, deadline, 0, self._access.catalog)
         if bounds[0].kind != DDL:
-            execution = self._execution(deadline)
-            execution.may_replay = len(statements) == 1
-            results = await execution.run_with_locks(statements, self._now_us, self._on_planned, bounds)
-            if execution.replay:
-                self._ddl = self._ddl or TransactionalDdl(gateway, self._access, self.user)
-                await replay(self._ddl, statements[0], execution.replay, self._now_us, deadline)
-            return results
+            return await self._execution(deadline).run_with_locks(
+                statements, self._now_us, self._on_planned, bounds, partial(replay, self._begin_ddl)
+            )
         self._on_planned(bounds)
-        self._ddl = self._ddl or TransactionalDdl(gateway, self._access, self.user)
-        self._ddl.on_planned = self._on_planned
-        return await self._ddl.run(statements, self._now_us, deadline)
+        return await self._begin_ddl().run(statements, self._now_us, deadline)
+
+    def _begin_ddl(self) -> TransactionalDdl:
+        if self._ddl is None:
+            self._ddl = TransactionalDdl(self._registry.gateway, self._access, self.user)
+            self._ddl.on_planned = self._on_planned
+        return self._ddl
 
     def _on_planned(self, bounds: list[BoundStatement]) -> None:
         _refuse_catalog_locks(bounds)
@@ -261,7 +262,7 @@ class InteractiveTxn:
             self._task = Task(
                 self._check_with_ddl(self._ddl, conditions, deadline), partial(self._on_checked, deadline)
             )
-        elif conditions or self._access.has_last_writes or self._access.deferred:
+        elif conditions or self._access.deferred or has_last_writes(self._registry.gateway, self._access):
             checking = self._execution(deadline).check_and_prepare(conditions, self._now_us)
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:

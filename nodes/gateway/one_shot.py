@@ -42,8 +42,7 @@ from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import LATEST
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
-from nodes.gateway.execution.code import with_notices
-from nodes.gateway.execution.effects import with_effects
+from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
 from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
@@ -59,7 +58,7 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
-from nodes.sql.schema import Fragment
+from nodes.sql.schema import DELETE_ROWS, Fragment
 from txstore.errors import (
     DID_NOT_HAPPEN,
     UNDEFINED_TABLE,
@@ -127,6 +126,7 @@ class OneShotRequest:
         self._checking: Task | None = None
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None
+        self._ddl: TransactionalDdl | None = None  # of the newest attempt in steps
         self._round: SingleRound | None = None  # what the newest attempt runs, if that is an inline write
 
     @property
@@ -339,37 +339,43 @@ class OneShotRequest:
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
         self._round = None
-        needs_steps = bool(self.request.statements[0].context.temp_schema)  # for ON COMMIT DELETE ROWS
+        needs_steps = self._empties_table_on_commit()
         if not needs_steps and not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
         if not needs_steps and (outcome := await self._try_single_round()) is not None:
             return outcome
-
-        async def work(access: LockingAccess) -> None:
-            self.locking = access
-            execution = Executor(self._gateway, access, self.user, self._deadline)
-            on_planned = partial(self._on_planned, access.session.txn)
-            execution.may_replay = len(self.bounds) == 1
-            results = await execution.run_with_locks(self.request.statements, now_us, on_planned, self.bounds)
-            execution.may_replay = False
-            ddl = TransactionalDdl(self._gateway, access, self.user) if execution.replay else None
-            if ddl is not None:
-                await replay(ddl, self.request.statements[0], execution.replay, now_us, self._deadline)
-            await self._check_last(execution, now_us)
-            if ddl is not None:
-                await ddl.before_commit(self._deadline)
-            if access.fired_effects:
-                results[-1] = with_effects(results[-1], access.fired_effects)
-            if access.notices:
-                results[-1] = with_notices(results[-1], access.notices)
-            self._results = results
-
-        outcome = await self._attempt({}, work)
-        if isinstance(outcome, Committed) and self.locking is not None and self.locking.catalog is not None:
+        outcome = await self._attempt({}, partial(self._run_in_steps, now_us))
+        if isinstance(outcome, Committed) and self._ddl is not None:
             await wait_for_catalog(self._gateway, self._deadline)
         return outcome
 
-    async def _check_last(self, execution: Executor, now_us: int) -> None:
+    def _empties_table_on_commit(self) -> bool:
+        if not self.request.statements[0].context.temp_schema:
+            return False
+        tables = [self._gateway.catalog.table_of(id) for bound in self.bounds for id in bound.entry_ids]
+        return any(each is not None and each.on_commit == DELETE_ROWS for each in tables)
+
+    async def _run_in_steps(self, now_us: int, access: LockingAccess) -> None:
+        self.locking = access
+        self._ddl = None
+        statements = self.request.statements
+        execution = Executor(self._gateway, access, self.user, self._deadline)
+        if self.bounds[0].kind == DDL:
+            results = await self._begin_ddl(access).run(statements, now_us, self._deadline)
+        else:
+            on_planned = partial(self._on_planned, access.session.txn)
+            replay_ddl = partial(replay, partial(self._begin_ddl, access))
+            results = await execution.run_with_locks(statements, now_us, on_planned, self.bounds, replay_ddl)
+        await self._before_commit(execution, now_us)
+        if access.notices or access.fired_effects:
+            results[-1] = extended(results[-1], access.notices, access.fired_effects)
+        self._results = results
+
+    def _begin_ddl(self, access: LockingAccess) -> TransactionalDdl:
+        self._ddl = ddl = TransactionalDdl(self._gateway, access, self.user)
+        return ddl
+
+    async def _before_commit(self, execution: Executor, now_us: int) -> None:
         """If a deferred trigger needs an advisory lock, the whole request comes again. Its key may be a new id."""
         try:
             await execution.check(self.request.conditions, now_us)
@@ -377,6 +383,8 @@ class OneShotRequest:
             if NEEDS_LOCK in error.info.detail:
                 error.info.statement, error.info.detail[DRAWN] = 0, self.bounds[0].drawn
             raise
+        if self._ddl is not None:
+            await self._ddl.before_commit(self._deadline)
 
     async def _try_single_round(self) -> AttemptOutcome | None:
         """Returns None if nothing has happened, and the request needs steps. So does every retry, which is known by its
@@ -410,7 +418,7 @@ class OneShotRequest:
         self.changer = changer
         change = await changer.plan()
         if change.needs_transaction:
-            outcome = await self._attempt({}, partial(self._change_in_transaction, now_us))
+            outcome = await self._attempt({}, partial(self._run_in_steps, now_us))
         elif not change.needs_staging and not change.passes and not change.narrowed_sequences:
             outcome = await self._attempt(change.commit.parts, None)
         else:
@@ -421,13 +429,6 @@ class OneShotRequest:
         else:
             changer.clean_up()
         return outcome
-
-    async def _change_in_transaction(self, now_us: int, access: LockingAccess) -> None:
-        self.locking, ddl = access, TransactionalDdl(self._gateway, access, self.user)
-        results = await ddl.run(self.request.statements, now_us, self._deadline)
-        await Executor(self._gateway, access, self.user, self._deadline).check([], now_us)
-        await ddl.before_commit(self._deadline)
-        self._results = results
 
     async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py). The attempt sends `parts`

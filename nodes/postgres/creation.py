@@ -221,7 +221,7 @@ def fill_of(database: EmbeddedDatabase, creation: Creation, table: PgObject) -> 
     context, is_new = database.context, creation.kind != "refresh"
     if table.query:  # PostgreSQL has printed it for the default search path
         context = replace(context, search_path=("public",), temp_schema="", refilled=table.sql_name)
-        context = replace(context, role_id=table.privileges.owner)
+        context = replace(context, role_id=table.privileges.owner, is_definer=True)
         return Fill(f"INSERT INTO {table.sql_name} {table.query}", context, is_new)
     schema = table.sql_name[: tokenize(table.sql_name)[-1].start] or "public."
     own_name = quote(table.short_name)

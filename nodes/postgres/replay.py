@@ -234,7 +234,8 @@ class ReplayRecorder(Recorder):
         if role is None:
             raise _refusal(f"the role {record.role}, which is internal or was just renamed,", "try again")
         path = [record.role if it == "$user" else it for it in schemas_in(record.search_path) if it != "pg_temp"]
-        return replace(context, search_path=tuple(path), role_id=role.id, is_definer=role.id != context.role_id)
+        is_definer = context.is_definer or role.id != context.role_id
+        return replace(context, search_path=tuple(path), role_id=role.id, is_definer=is_definer)
 
 
 def _refusal(what: str, advice: str) -> NotSupported:

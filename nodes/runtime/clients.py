@@ -42,7 +42,7 @@ from txstore.protocol.requests import OpenTxnInfo, Reply, Statement, are_values
 from txstore.protocol.roles import ADMIN
 
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
-SchemaRequest = listing.CatalogRequest | messages.AccessRequest
+SchemaRequest = listing.CatalogRequest | messages.AccessRequest | messages.RolesRequest
 _ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest)  # only operators may send these
 
 
@@ -299,6 +299,8 @@ def _from_catalog(gateway: Gateway, connection: Connection, message: SchemaReque
     role = role_of(connection.certificate.rights) if connection.role == APPLICATION else ADMIN
     if isinstance(message, messages.AccessRequest):
         return messages.AccessResponse(message.request_id, authorizer.summary(message.roles))
+    if isinstance(message, messages.RolesRequest):
+        return messages.RolesResponse(message.request_id, authorizer.roles_version())
     if isinstance(message, messages.TablesRequest) and message.name != "txstore_decisions":
         authorizer.connect(message.user, role, message.database)
     if isinstance(message, messages.DefinitionsRequest) and not authorizer.reads_all(message.user, role):

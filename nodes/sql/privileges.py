@@ -80,19 +80,21 @@ class Roles:
         if stored == NO_GRANTS:
             return stored
         owner = stored.owner if self.exists(stored.owner) else ORPHAN
-        heirs = {stored.owner: owner}
-        columns = [(name, self._living(acl, heirs)) for name, acl in stored.columns]
-        defaults = [(role, kind, self._living(acl, {})) for role, kind, acl in stored.defaults if self.exists(role)]
-        acl = None if stored.acl is None else self._living(stored.acl, heirs)
+        new_owners = {stored.owner: owner}
+        columns = [(name, self._valid_grants(acl, new_owners)) for name, acl in stored.columns]
+        defaults = [
+            (role, kind, self._valid_grants(acl, {})) for role, kind, acl in stored.defaults if self.exists(role)
+        ]
+        acl = None if stored.acl is None else self._valid_grants(stored.acl, new_owners)
         return Privileges(owner, acl, tuple([each for each in columns if each[1]]), tuple(defaults))
 
-    def _living(self, acl: Acl, heirs: dict[int, int]) -> Acl:
-        """What a deleted role has passed on goes with it, as after REVOKE … CASCADE."""
-        grants = [_passed(each, heirs) for each in acl]
+    def _valid_grants(self, acl: Acl, new_owners: dict[int, int]) -> Acl:
+        """Leaves out the grants that a deleted role has received or made, as REVOKE … CASCADE does."""
+        grants = [_reassigned(each, new_owners) for each in acl]
         return tuple([each for each in grants if self.exists(each.grantee) and self.exists(each.grantor)])
 
     def holds(self, role: int, privilege: str, entry: TableDef, database: TableDef) -> bool:
-        """Serves what is no statement, such as a feed."""
+        """Checks a privilege without PostgreSQL, for connections and feeds."""
         found, own = self.effective(entry.privileges), self.of(role)
         if database.privileges.owner in own:
             own |= {DATABASE_OWNER}
@@ -111,12 +113,14 @@ def public_schema(lookup: Callable[[str], TableDef | None], namespace: str) -> T
 def with_owner(old: Privileges, owner: int) -> Privileges:
     """Does for a database what OWNER TO does."""
     kept = [each for each in old.acl or () if each.grantee != owner or owner == old.owner]
-    return replace(old, owner=owner, acl=old.acl and tuple([_passed(each, {old.owner: owner}) for each in kept]))
+    return replace(old, owner=owner, acl=old.acl and tuple([_reassigned(each, {old.owner: owner}) for each in kept]))
 
 
-def _passed(grant: Grant, heirs: dict[int, int]) -> Grant:
+def _reassigned(grant: Grant, new_owners: dict[int, int]) -> Grant:
     return replace(
-        grant, grantee=heirs.get(grant.grantee, grant.grantee), grantor=heirs.get(grant.grantor, grant.grantor)
+        grant,
+        grantee=new_owners.get(grant.grantee, grant.grantee),
+        grantor=new_owners.get(grant.grantor, grant.grantor),
     )
 
 

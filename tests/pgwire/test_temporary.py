@@ -55,6 +55,9 @@ SCRIPTS = {
         BEGIN; CREATE TEMP TABLE brief ON COMMIT DROP AS SELECT pg_try_advisory_xact_lock(8); TABLE brief
         ALTER TABLE brief RENAME TO renamed; COMMIT; TABLE renamed -- fails
         CREATE TEMP TABLE emptied (n int PRIMARY KEY) ON COMMIT DELETE ROWS; CREATE TEMP TABLE kept AS SELECT 1
+        CREATE TEMP TABLE inline (id serial PRIMARY KEY, n int UNIQUE) ON COMMIT DELETE ROWS
+        INSERT INTO inline (n) VALUES (1)
+        TABLE inline
         INSERT INTO emptied VALUES (1)
         BEGIN; INSERT INTO emptied VALUES (1); TABLE emptied; COMMIT; TABLE emptied; TABLE kept
         BEGIN; INSERT INTO emptied VALUES (1); ALTER TABLE emptied ALTER n TYPE text; COMMIT; TABLE emptied

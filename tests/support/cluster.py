@@ -356,7 +356,7 @@ class LocalCluster:
                 operator.cancel(each.id)
             drop_everything(operator)
             operator.execute("DROP TABLE IF EXISTS txstore_system_state")
-            operator.execute(system_statement(SET_ROLES, (operator.access_summary([]).version, [])))
+            operator.execute(system_statement(SET_ROLES, (operator.roles_version().version, [])))
         database = DataDir(self.directory).database_file.name
         for pattern in (f"{database}*", "logs/*", "broker/queue/*"):
             for file in self.directory.glob(pattern):

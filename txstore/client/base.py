@@ -33,7 +33,7 @@ from txstore.client.transaction import AsyncTransaction, run_with_retries
 from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
-from txstore.protocol.roles import AccessSummary
+from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
 from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload, is_transaction
@@ -343,6 +343,11 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
             lambda n, ms: messages.AccessRequest(n, roles, ms), messages.AccessResponse, timeout
         )
         return response.summary
+
+    async def roles_version(self, timeout: float | None = None) -> RolesVersion:
+        """Tells the cluster's own programs which list of roles the nodes have."""
+        response = await self._call(messages.RolesRequest, messages.RolesResponse, timeout)
+        return response.roles
 
     async def versions(self, scan: VersionScan, timeout: float | None = None) -> VersionsPage:
         """Returns a page of what backups consist of. Raises SnapshotTooOld, or Forbidden for any user but 0."""

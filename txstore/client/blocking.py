@@ -265,6 +265,7 @@ class Cluster:
     tables = _blocking(BaseCluster.tables)
     definitions = _blocking(BaseCluster.definitions)
     access_summary = _blocking(BaseCluster.access_summary)
+    roles_version = _blocking(BaseCluster.roles_version)
     table = _blocking(BaseCluster.table)
     shards = _blocking(BaseCluster.shards)
     transfer_leader = _blocking(BaseCluster.transfer_leader)

@@ -14,7 +14,7 @@ import msgspec
 from txstore.errors import ErrorInfo
 from txstore.protocol import requests
 from txstore.protocol.feed import Changes
-from txstore.protocol.roles import ADMIN, AccessSummary
+from txstore.protocol.roles import ADMIN, AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
 from txstore.protocol.versions import VersionScan, VersionsPage
 from txstore.protocol.workload import TxnSearch, Workload
@@ -275,6 +275,18 @@ class AccessResponse(msgspec.Struct, array_like=True, tag=275):
     summary: AccessSummary
 
 
+class RolesRequest(ClientMessage, array_like=True, tag=276):
+    """Asks which list of roles the nodes have. It is answered like TablesRequest."""
+
+    request_id: int
+    timeout_ms: int
+
+
+class RolesResponse(msgspec.Struct, array_like=True, tag=277):
+    request_id: int
+    roles: RolesVersion
+
+
 class ChangesRequest(ClientMessage, array_like=True, tag=202):
     """Asks for a page of a table's changes (txstore/client/feeds.py). The answer is ChangesResponse or
     ErrorResponse."""
@@ -386,12 +398,12 @@ FromClient = (
     | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
     | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DatabasesRequest
     | DefinitionsRequest | ChangesRequest
-    | VersionsRequest | AccessRequest
+    | VersionsRequest | AccessRequest | RolesRequest
 )  # fmt: skip
 ToClient = (
     AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse
     | TransactionsResponse | TraceResponse | TablesResponse | ShardsResponse | TransferLeaderResponse
     | ChangeNodesResponse | AnnotateResponse | CommitsResponse | MetricsResponse | WorkloadResponse
     | DatabasesResponse
-    | DefinitionsResponse | ChangesResponse | VersionsResponse | AccessResponse
+    | DefinitionsResponse | ChangesResponse | VersionsResponse | AccessResponse | RolesResponse
 )  # fmt: skip

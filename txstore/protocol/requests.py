@@ -99,7 +99,7 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     role: str = ""  # as after SET ROLE
     role_id: int = ADMIN  # the node sets this and the next one
     session_role_id: int = ADMIN
-    is_definer: bool = False  # a SECURITY DEFINER function of `role_id` has run the statement, which is now replayed
+    is_definer: bool = False  # the node keeps `role_id`, which owns a SECURITY DEFINER function or a refilled view
 
 
 DEFAULT_CONTEXT = StatementContext()

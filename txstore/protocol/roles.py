@@ -71,13 +71,18 @@ NO_GRANTS = Privileges()
 
 class AccessSummary(msgspec.Struct, array_like=True, frozen=True):
     """Names an `object` that one of some roles owns or has a privilege on, or "". They `may_write` if they may do more
-    than read. The nodes' list of roles has this `version`, or 0 if there is none yet. A question
-    about no roles gets its `digest`."""
+    than read. The nodes' list of roles has this `version`, or 0 if there is none yet."""
 
     object: str = ""
     may_write: bool = False
     version: int = 0
-    digest: str = ""
+
+
+class RolesVersion(msgspec.Struct, array_like=True, frozen=True):
+    """Identifies the nodes' list of roles. Both fields are empty if there is none yet."""
+
+    version: int
+    digest: str
 
 
 def memberships(roles: Mapping[int, Role], id: int) -> frozenset[int]:

@@ -16,10 +16,19 @@ from txstore.protocol import applications, temporary
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.messages import ChangesRequest
 from txstore.protocol.requests import Statement, StatementContext
-from txstore.protocol.roles import ADMIN, FIRST_USER, READ_ALL, READER, WRITE_ALL, AccessSummary, digest_of
+from txstore.protocol.roles import (
+    ADMIN,
+    FIRST_USER,
+    READ_ALL,
+    READER,
+    WRITE_ALL,
+    AccessSummary,
+    RolesVersion,
+    digest_of,
+)
 
 MAX_CONTEXTS = 4_096
-# A role may use only what is granted, or read all tables, or also write them.
+# The access levels: a role may use only what is granted, or read all tables, or also write them.
 GRANTED, READS_ALL, WRITES_ALL = range(3)
 
 
@@ -40,7 +49,7 @@ class Authorizer:
             self._contexts, self._used = {}, None
 
     def assign_roles(self, statements: list[Statement], user: int) -> int:
-        """Completes their contexts, and returns the least reach of their roles. Raises BadRequest."""
+        """Completes their contexts, and returns the lowest access level of their roles. Raises BadRequest."""
         self._follow()
         least = WRITES_ALL
         for each in statements:
@@ -55,7 +64,7 @@ class Authorizer:
     def _resolve(self, user: int, context: StatementContext) -> tuple[StatementContext, int]:
         roles = self._roles
         role = login = self.connect(user, context.session_role_id, context.database)
-        if context.refilled or context.is_definer:  # a worker has chosen the owner; rights.py refuses this from others
+        if context.is_definer:  # a worker has chosen the owner; rights.py refuses this from others
             role = context.role_id
         elif context.role:
             if context.role not in roles.by_name:
@@ -63,8 +72,8 @@ class Authorizer:
             role = roles.by_name[context.role].id
             if not roles.is_member(login, role):
                 raise denied(f'to set role "{context.role}"')
-        reach = GRANTED if READ_ALL not in roles.of(role) else WRITES_ALL if WRITE_ALL in roles.of(role) else READS_ALL
-        return replace(context, role_id=role, session_role_id=login), reach
+        level = GRANTED if READ_ALL not in roles.of(role) else WRITES_ALL if WRITE_ALL in roles.of(role) else READS_ALL
+        return replace(context, role_id=role, session_role_id=login), level
 
     def _login(self, user: int, certified: int) -> int:
         """An application's role is `certified` by nodes/runtime/rights.py. The invariants run as MAX_USER."""
@@ -104,15 +113,15 @@ class Authorizer:
             if not self._roles.holds(role, "SELECT" if each is table else "USAGE", each, database):
                 raise denied(f"for {each.kind} {each.short_name or each.name}")
 
+    def roles_version(self) -> RolesVersion:
+        self._follow()
+        return RolesVersion(self._roles.version, digest_of(self._roles.all) if self._roles.version else "")
+
     def summary(self, roles: list[int]) -> AccessSummary:
         self._follow()
-        if not roles:
-            return AccessSummary(
-                "", False, self._roles.version, digest_of(self._roles.all) if self._roles.version else ""
-            )
         if self._used is None:
             self._used = _uses([each for each in self._catalog.objects if not temporary.schema_of(each.name)])
-        may_write, name = max([self._used.get(each, (False, "")) for each in roles])
+        may_write, name = max([self._used.get(each, (False, "")) for each in roles], default=(False, ""))
         return AccessSummary(name, may_write, self._roles.version)
 
 

@@ -24,7 +24,7 @@ from nodes.sql.gather.reads import FragmentsByShard
 from nodes.sql.plan import GatherStatement, TriggerEvent
 from nodes.sql.schema import DEFERRED, Fragment, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
-from txstore.protocol.effects import NOTIFY, Effect
+from txstore.protocol.effects import Effect
 from txstore.protocol.requests import StatementContext
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
@@ -46,14 +46,15 @@ class DeferredEvents(NamedTuple):
     size: int
 
 
-_SavedState = tuple[
-    list[ConstraintCheck],
-    dict[str, bool],
-    frozenset[tuple[str, int]],
-    PrivateCatalog | None,
-    list[Effect],
-    DeferredEvents | None,
-]
+class _SavedState(NamedTuple):
+    """Holds the attributes of `LockingAccess` that a savepoint restores."""
+
+    deferred: list[ConstraintCheck]
+    modes: dict[str, bool]
+    written: frozenset[tuple[str, int]]
+    catalog: PrivateCatalog | None
+    effects: list[Effect]
+    triggers: DeferredEvents | None
 
 
 class _Restart(Exception):
@@ -226,17 +227,14 @@ class LockingAccess:
     def savepoint(self, name: str) -> None:
         self.session.savepoint(name)
         self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
-        self._saved[name] = self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers
+        self._saved[name] = _SavedState(
+            self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers
+        )
 
     def rollback_to(self, name: str) -> None:
         """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.rollback_to(name)
         self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers = self._saved[name]
-
-    @property
-    def has_last_writes(self) -> bool:
-        """Returns whether the gateway may have to write something before the commit (effects.py)."""
-        return bool(self.events) or self.temp_context is not None or any(each.kind == NOTIFY for each in self.effects)
 
     def note_context(self, context: StatementContext) -> None:
         if context.temp_schema:

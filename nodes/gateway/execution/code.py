@@ -10,12 +10,12 @@ transaction, so the statement is serializable like any other. That run has no ro
 
 from __future__ import annotations
 
-import msgspec
 from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.gathering import GROWTH, MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
 from nodes.gateway.execution.shard_reads import Fetched
 from nodes.postgres.code import CodeResult, Discovery, EvaluateCode
@@ -28,15 +28,12 @@ from nodes.sql.plan import BLOCK, TriggerEvent
 from nodes.sql.schema import SKIP_LOCKED
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol.effects import DEFERS, NEXTVAL, NOTIFY, SETVAL, Effect
-from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, WRITES, Result
+from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, WRITES
 from txstore.protocol.roles import ADMIN
 
 FIRST_TIMEOUT_MS = 1_000
 MAX_NARROW_RUNS = 16  # that find new rows; later ones read whole tables
 SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more than its LIMIT
-
-_split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_NOTICES = Result.__struct_fields__.index("notices")
 
 
 class CodeExecutor(SpillingExecutor):
@@ -146,7 +143,7 @@ class CodeExecutor(SpillingExecutor):
             access.defer_events(run.events, self._gathered)
             found.effects.append(Effect(DEFERS, "", None))
         self.replay = run.replay
-        found.result = with_notices(found.result, run.notices) if run.notices else found.result
+        found.result = extended(found.result, run.notices, []) if run.notices else found.result
         return found
 
     # -- reading
@@ -240,10 +237,3 @@ class CodeExecutor(SpillingExecutor):
 
     def _position(self, id: int) -> int:
         return [each.table.id for each in self._plan.tables].index(id)
-
-
-def with_notices(result: Result | msgspec.Raw, notices: list[dict[str, str]]) -> msgspec.Raw:
-    """Does not decode the rows of an encoded Result."""
-    fields = _split(msgspec.msgpack.encode(result))
-    fields[_NOTICES] = msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.decode(fields[_NOTICES]) + notices))
-    return msgspec.Raw(msgspec.msgpack.encode(fields))

@@ -20,7 +20,8 @@ from txstore.protocol.effects import NOTIFY, Effect, compacted
 from txstore.protocol.requests import Result, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-_POSITION = Result.__struct_fields__.index("effects")
+_NOTICES = Result.__struct_fields__.index("notices")
+_EFFECTS = Result.__struct_fields__.index("effects")
 
 
 def earlier_effects(access: ShardAccess) -> list[Effect]:
@@ -44,14 +45,20 @@ def record_effects(
         raise BadRequest("cannot execute pg_notify in a read-only transaction", sqlstate="25006")
     elif isinstance(access, SnapshotAccess):
         access.effects = compacted(access.effects + effects)
-    return with_effects(result, effects) if gathered.session else result
+    return extended(result, [], effects) if gathered.session else result
 
 
-def with_effects(result: Result | msgspec.Raw, effects: list[Effect]) -> msgspec.Raw:
-    """Does not decode the rows of an encoded Result."""
+def extended(result: Result | msgspec.Raw, notices: list[dict[str, str]], effects: list[Effect]) -> msgspec.Raw:
+    """Appends to these fields of a Result, without decoding its rows."""
     fields = _split(msgspec.msgpack.encode(result))
-    fields[_POSITION] = msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.decode(fields[_POSITION]) + effects))
+    for at, added in ((_NOTICES, notices), (_EFFECTS, effects)):
+        fields[at] = msgspec.Raw(msgspec.msgpack.encode(msgspec.msgpack.decode(fields[at]) + added))
     return msgspec.Raw(msgspec.msgpack.encode(fields))
+
+
+def has_last_writes(gateway: Services, access: LockingAccess) -> bool:
+    """Returns whether the gateway may have to write something before the commit."""
+    return bool(access.events or _notified(access) or emptying_statements(gateway, access))
 
 
 async def notifying_statements(gateway: Services, access: LockingAccess, deadline: int) -> list[Statement]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import groupby
@@ -23,7 +23,7 @@ from nodes.gateway.execution.access import (
     SnapshotAccess,
 )
 from nodes.gateway.execution.code import CodeExecutor
-from nodes.gateway.execution.effects import emptying_statements, notifying_statements
+from nodes.gateway.execution.effects import emptying_statements, has_last_writes, notifying_statements
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, SnapshotSearchExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
@@ -43,6 +43,8 @@ _PROBE, _SEARCH_SNAPSHOT, _LOCK_RANGES = range(3)
 _TRIGGERS_SAVEPOINT = "triggers".ljust(64)  # no client can use so long a name
 MAX_FIRED_NOTICES = 1_000
 
+Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[None]]  # see replay.py
+
 
 class Executor:
     """Runs statements for `user` until the tick `deadline`. `catalog_ts` is as in `StatementProcessor.plan`."""
@@ -57,8 +59,8 @@ class Executor:
         )
         self._search = _LOCK_RANGES
         self._running: Statement | None = None  # deferred triggers see its session
-        self.may_replay = False
-        self.replay: list[Replayed] = []  # see replay.py
+        self._may_replay = False
+        self._recorded: list[Replayed] = []
 
     async def run(self, bounds: list[BoundStatement]) -> Results:
         """Returns one result for each statement. Raises StalePlan or a StoreError."""
@@ -129,9 +131,9 @@ class Executor:
             return await executor.run()
         code = CodeExecutor(executor, [])
         result = await code.run()
-        if code.replay and not self.may_replay:
+        if code.replay and not self._may_replay:
             raise NotSupported("code that changes the schema beside other statements: send it alone")
-        self.replay = code.replay
+        self._recorded = code.replay
         return result
 
     async def _fire_triggers(self, access: LockingAccess, is_commit: bool) -> Result:
@@ -172,21 +174,28 @@ class Executor:
         now_us: int,
         on_planned: Callable[[list[BoundStatement]], None],
         bounds: list[BoundStatement] | None = None,
+        replay: Replay | None = None,
     ) -> Results:
         """Runs statements under locks, and plans them again if a table has changed or a write needs pages. `on_planned`
-        gets each plan before it runs. `bounds` is the first one, if the caller has it."""
+        gets each plan before it runs. `bounds` is the first one, if the caller has it. Without `replay`, code may not
+        change the schema."""
         access = self._access
         assert isinstance(access, LockingAccess), "only steps can be undone"
         access.session.lock_timeout_ms = statements[0].lock_timeout_ms
         access.note_context(statements[0].context)
         self._running = statements[0]
+        self._may_replay = replay is not None and len(statements) == 1
         work = partial(self._plan_and_run, access, statements, now_us, on_planned, bounds)
         try:
             if statements[0].fires_triggers:
                 return [await self._fire_at_commit(access)]
-            return await access.as_statement(work, self._deadline)
+            results = await access.as_statement(work, self._deadline)
         except NotSupported as error:
             failure = error
+        else:
+            if replay is not None and self._recorded:
+                await replay(statements[0], self._recorded, now_us, self._deadline)
+            return results
         if NEEDS_LOCK in failure.info.detail:  # the holder of that lock may need the same rows
             await access.release_statement(self._deadline)
         raise failure
@@ -206,7 +215,7 @@ class Executor:
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline, 0, access.catalog)
             on_planned(bounds)
-            is_abandoned, self.replay = False, []
+            is_abandoned, self._recorded = False, []
             try:
                 if uses_snapshots and _is_plain_query(bounds[0]):
                     return await self._read_committed(access, bounds)
@@ -255,8 +264,9 @@ class Executor:
         assert isinstance(access, LockingAccess), "only writes are checked"
         preparing = PreparingAccess(access)
         reads = ShardReads(self._gateway.statements, preparing, self._user, self._deadline)
+        only_checks = not conditions and not has_last_writes(self._gateway, access)
         with suppress(StalePlan, StoreError):
-            if not conditions and not access.has_last_writes and await reads.pass_in_one_round(access.deferred):
+            if only_checks and await reads.pass_in_one_round(access.deferred):
                 return
         if preparing.has_run:
             await access.unprepare(self._deadline)

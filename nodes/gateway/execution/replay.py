@@ -6,6 +6,8 @@ the client had sent them. So they get the same locks, passes and checks of privi
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec.structs import replace
 
 from nodes.gateway.execution.executor import Executor
@@ -22,9 +24,10 @@ _OF_OWN_TEXT = ("position", NEEDS_LOCK)  # these details of an error would be wr
 
 
 async def replay(
-    ddl: TransactionalDdl, statement: Statement, steps: list[Replayed], now_us: int, deadline: int
+    begin_ddl: Callable[[], TransactionalDdl], statement: Statement, steps: list[Replayed], now_us: int, deadline: int
 ) -> None:
     """After an error, the transaction must go back to a savepoint."""
+    ddl = begin_ddl()
     access, executor = ddl.access, Executor(ddl.gateway, ddl.access, ddl.user, deadline)
     access.returns_effects = False  # the results of the replay do not reach the session
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)

@@ -83,8 +83,8 @@ class StatementProcessor:
     ) -> list[BoundStatement]:
         """Returns the statements bound to their parameters. With `catalog_ts`, it uses the catalog as of then. A
         transaction that has changed the schema passes its `private` one."""
-        reach = self._reach_of(statements, user)
-        is_current = reach == GRANTED  # no shard would notice that a membership or a past read's privilege is revoked
+        level = self._access_level(statements, user)
+        is_current = level == GRANTED  # no shard would notice that a membership or a past read's privilege is revoked
         if is_current:
             await self._refresh_roles(statements, user, deadline)
         if any(each.appends_timestamp for each in statements):
@@ -101,7 +101,7 @@ class StatementProcessor:
             is_unchecked = (
                 found.may_be_stale if found.error is not None else any(each.catalog >= 0 for each in found.bounds)
             )
-            needs_grants = reach == READS_ALL and not all(each.reads_only for each in found.bounds)
+            needs_grants = level == READS_ALL and not all(each.reads_only for each in found.bounds)
             if is_current or not (is_unchecked or needs_grants):
                 break
             await self._refresh_roles(statements, user, deadline)
@@ -116,7 +116,7 @@ class StatementProcessor:
                 _check_rights(bound, statements[at].lacks)
         return found.bounds
 
-    def _reach_of(self, statements: list[Statement], user: int) -> int:
+    def _access_level(self, statements: list[Statement], user: int) -> int:
         try:
             return self.authorizer.assign_roles(statements, user)
         except StoreError:  # a newer catalog may know the role

@@ -122,7 +122,7 @@ class SqliteEngine(SqliteStore):
         return self._tables.lifetimes()
 
     def knows_name(self, name: str) -> bool:
-        return name in self._tables.bearers
+        return name in self._tables.ids_by_name
 
     def had_name(self, name: str, ts: int) -> bool:
         return self._tables.had_name(name, ts)

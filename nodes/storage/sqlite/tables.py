@@ -89,7 +89,7 @@ class SqliteTables:
         self.layouts: dict[int, Layout] = {}
         self.by_name: dict[str, Layout] = {}
         self.named: dict[str, TableDef] = {}
-        self.bearers: dict[str, set[int]] = {}  # the ids of the entries that may have had each name
+        self.ids_by_name: dict[str, set[int]] = {}  # the ids of the entries that may have had each name
         self._former_names: dict[int, set[str]] = {}  # the same by id
         self._dropped: dict[int, None] = {}
         self._pruned_at: dict[int, int] = {}  # maps each table that may have history to the horizon of its last pruning
@@ -137,14 +137,14 @@ class SqliteTables:
             self._dropped.pop(table, None)
 
     def _note_name(self, table: int, name: str) -> None:
-        self.bearers.setdefault(name, set()).add(table)
+        self.ids_by_name.setdefault(name, set()).add(table)
         self._former_names.setdefault(table, set()).add(name)
 
     def _forget_names(self, table: int) -> None:
         for name in self._former_names.pop(table, set()):
-            self.bearers[name].discard(table)
-            if not self.bearers[name]:
-                del self.bearers[name]
+            self.ids_by_name[name].discard(table)
+            if not self.ids_by_name[name]:
+                del self.ids_by_name[name]
 
     def _change(self, table: int, cached: _Table | None) -> None:
         self._undo.setdefault(table, self._tables.get(table))
@@ -194,7 +194,7 @@ class SqliteTables:
         return version >= existing[-1] and not 0 < cached.dropped <= ts
 
     def had_name(self, name: str, ts: int) -> bool:
-        return any(self._name_at(table, ts) == name for table in self.bearers.get(name, set()))
+        return any(self._name_at(table, ts) == name for table in self.ids_by_name.get(name, set()))
 
     def _name_at(self, table: int, ts: int) -> str:
         """Returns "" if the entry did not exist."""

@@ -107,7 +107,7 @@ def _publish() -> None:
     for _ in range(ATTEMPTS):
         if _versions() == _published:
             return
-        copy = store.cluster().access_summary([], remote.TIMEOUT_S)
+        copy = store.cluster().roles_version(remote.TIMEOUT_S)
         replica.pull(remote.TIMEOUT_S)
         versions, wanted = _versions(), tuple(current().values())
         if versions != _versions():  # another process has changed the replica between two queries

@@ -598,7 +598,7 @@ class StatementRunner:
         scans = [each for each in fragments if not (each.point or each.is_narrow)]
         if not 0 < len(scans) <= limits.MAX_INLINE_SCANS or any(each.ddl is not None for each in scans):
             return False
-        return limits.may_run_inline([replace(each, is_narrow=True) for each in fragments]) and all(
+        return limits.is_small_batch(fragments) and all(
             self._state.engine.is_small(table) for each in scans for table, _ in each.tables
         )
 
