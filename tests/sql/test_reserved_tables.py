@@ -118,3 +118,12 @@ def test_only_a_program_may_use_system_tables(store: StoreClient, alice: Cluster
         with pytest.raises(BadRequest, match="permission denied"):
             read(alice)
     assert "txstore_system_kept" not in [each.name for each in alice.tables()]
+
+
+def test_stored_users_are_refused_until_the_nodes_have_their_roles(store):
+    store.execute("CREATE TABLE txstore_system_state ()")
+    try:
+        with pytest.raises(BadRequest, match="has not reached the nodes"):
+            store.client.on_behalf_of(7).query("SELECT 1")
+    finally:
+        store.execute("DROP TABLE txstore_system_state")

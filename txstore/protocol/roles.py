@@ -16,6 +16,7 @@ ADMIN = 99_000_000  # is named `postgres`, and is a member of all other roles
 ORPHAN = ADMIN + 1  # owns the objects of deleted roles
 READER, WRITER = ADMIN + 2, ADMIN + 3  # applications with the rights `read` and `write` run as these
 FIRST_USER, FIRST_GROUP = 100_000_000, 200_000_000
+STATE_TABLE = "txstore_system_state"  # the servers keep the users there
 
 # Only the cluster's own programs may send these statements. A string with JSON follows.
 SET_ROLES, SET_PRIVILEGES = "ALTER SYSTEM ROLES", "ALTER SYSTEM PRIVILEGES"

@@ -21,6 +21,7 @@ from txstore.protocol.roles import (
     FIRST_USER,
     READ_ALL,
     READER,
+    STATE_TABLE,
     WRITE_ALL,
     AccessSummary,
     RolesVersion,
@@ -76,10 +77,11 @@ class Authorizer:
         return replace(context, role_id=role, session_role_id=login), level
 
     def _login(self, user: int, certified: int) -> int:
-        """An application's role is `certified` by nodes/runtime/rights.py. The invariants run as MAX_USER."""
+        """An application's role is `certified` by nodes/runtime/rights.py. The invariants run as MAX_USER. In a
+        cluster that stores no users, `user` is only a label that a program with the cluster secret has chosen."""
         if user in applications.USERS:
             role = certified
-        elif user <= 0 or not self._roles.version:
+        elif user <= 0 or (not self._roles.version and self._catalog.table(STATE_TABLE) is None):
             role = ADMIN
         else:
             role = READER if user == MAX_USER else FIRST_USER + user

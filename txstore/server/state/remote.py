@@ -15,10 +15,11 @@ import msgspec
 from txstore.errors import HAPPENED, UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, StoreError
 from txstore.protocol.database_commands import set_locale_sql
 from txstore.protocol.requests import Request, Statement
+from txstore.protocol.roles import STATE_TABLE
 from txstore.server import store
 from txstore.server.state.tables import Changes, Rows
 
-TABLE = "txstore_system_state"
+TABLE = STATE_TABLE
 QUICK_TIMEOUT_S, TIMEOUT_S, CREATE_TIMEOUT_S = 1.0, 5.0, 30.0
 PAGE_ROWS = 2_000
 NOT_EMPTY = "55000"
