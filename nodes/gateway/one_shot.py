@@ -42,7 +42,7 @@ from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import LATEST
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
-from nodes.gateway.execution.effects import extended
+from nodes.gateway.execution.effects import add_sequence_effects, extended
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
 from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
@@ -577,6 +577,7 @@ class OneShotRequest:
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:
         """Returns the error of the last attempt. A retryable one carries the priority, if the oracle answers soon."""
         error = self._gateway.attempts.failure(outcome)[0]
+        add_sequence_effects(error, self.bounds)
         if self._needs_steps(outcome):
             error = TransactionAborted(NEEDS_STEPS, retryable=True, detail={RETRY_NOW: True})
         if self._cancelled is not None and error.info.outcome == DID_NOT_HAPPEN:

@@ -15,6 +15,7 @@ import msgspec
 
 from nodes.sql.schema import SKIP_LOCKED, TEXT, WAIT, ForeignKeyDef, Fragment, RowLocks, SequenceState, TableDef
 from txstore.errors import ErrorInfo
+from txstore.protocol.effects import Effect
 from txstore.protocol.requests import (
     DEFAULT_CONTEXT,
     DEFAULT_TIMES,
@@ -167,6 +168,8 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
     child: int
     parent: int
     may_have_orphans: bool = False
+    shows_child_key: bool = True  # in an error, because the role may read its columns
+    shows_parent_key: bool = True
 
     @property
     def detail(self) -> ForeignKeyDef:
@@ -388,6 +391,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     outline: str = ""  # see outline.py
     explain_format: str = "text"
     drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see DRAWN in effects.py
+    effects: list[Effect] = []  # known before its rows are written
 
     @property
     def is_direct(self) -> bool:

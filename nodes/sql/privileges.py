@@ -1,6 +1,6 @@
 """Looks up roles, and says which privileges hold for an entry (decision 020).
 
-One entry of the catalog has all roles. A cluster without servers lacks it, and there every user is ADMIN.
+One entry of the catalog has all roles. A cluster that stores no users lacks it, and there every user is ADMIN.
 
 *Invariant*: an entry may name a role that was deleted. Such a grant counts for nobody, and ORPHAN is such an owner.
 """
@@ -103,6 +103,13 @@ class Roles:
         if found.acl is None:
             return privilege in ("CONNECT", "TEMPORARY") or found.owner in own
         return any((it.grantee == PUBLIC or it.grantee in own) and privilege in it.privileges for it in found.acl)
+
+    def may_select(self, role: int, table: TableDef, columns: tuple[int, ...], database: TableDef) -> bool:
+        """Returns whether the role has SELECT on the table, or on each of these columns."""
+        acls = dict(table.privileges.columns)
+        own = [Privileges(table.privileges.owner, acls.get(table.columns[at].name, ())) for at in columns]
+        has_columns = all(self.holds(role, "SELECT", replace(table, privileges=each), database) for each in own)
+        return has_columns or self.holds(role, "SELECT", table, database)
 
 
 def public_schema(lookup: Callable[[str], TableDef | None], namespace: str) -> TableDef:

@@ -302,3 +302,25 @@ def test_a_definer_acts_on_no_write_that_its_replay_leaves_out(
         oscar.execute("SELECT pay()")
         oscar.execute("SELECT deliver(1)")
     assert outcome(connection, "SELECT count(*) FROM goods") == [(0,)]
+
+
+@pytest.mark.long
+def test_an_error_shows_no_value_that_the_role_may_not_read(connection: psycopg.Connection[Any]) -> None:
+    def error_of(sql: str) -> str:
+        with pytest.raises(psycopg.IntegrityError) as raised:
+            connection.execute(f"SET LOCAL ROLE blind; {sql}")
+        return str(raised.value)
+
+    connection.execute("CREATE ROLE blind")
+    connection.execute("""CREATE TABLE codes (code text PRIMARY KEY);
+        CREATE TABLE uses (code text DEFAULT 'secret2' REFERENCES codes INITIALLY DEFERRED,
+            n int NOT NULL CHECK (n > 0), m int, UNIQUE (code, n), EXCLUDE (code WITH =, m WITH =));
+        INSERT INTO codes VALUES ('secret'); INSERT INTO uses VALUES ('secret', 1, 1), ('secret', 2, 2);
+        GRANT INSERT, UPDATE, DELETE ON codes, uses TO blind""")
+    statements = ["DELETE FROM codes", "DO $$ BEGIN DELETE FROM codes; END $$", "INSERT INTO uses (n) VALUES (3)"]
+    statements += [f"UPDATE uses SET {each}" for each in ("n = 0", "n = NULL", "n = 1", "m = 1")]
+    assert [sql for sql in statements if "secret" in error_of(sql)] == []
+    connection.execute("GRANT SELECT (code) ON codes TO blind")
+    assert [sql for sql in statements if "secret" in error_of(sql)] == statements[:2]
+    connection.execute("GRANT SELECT ON uses TO blind")
+    assert "secret" in error_of(statements[2])

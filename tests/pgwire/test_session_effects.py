@@ -29,6 +29,14 @@ SCRIPTS = {
         INSERT INTO drawn (n) VALUES (4); UPDATE drawn SET n = lastval() WHERE id = 1 RETURNING n
         INSERT INTO drawn (n) VALUES (0) -- fails
         SELECT lastval()
+        CREATE TABLE refused (id serial PRIMARY KEY, n int UNIQUE REFERENCES drawn INITIALLY DEFERRED)
+        INSERT INTO refused (n) VALUES (1)
+        INSERT INTO refused (n) VALUES (1) -- fails
+        SELECT lastval()
+        INSERT INTO refused (n) SELECT generate_series(99, 99) -- fails
+        SELECT lastval()
+        BEGIN; INSERT INTO refused (n) VALUES (1) -- fails
+        ROLLBACK; SELECT lastval()
         DISCARD SEQUENCES; SELECT lastval() -- fails
     """,
     "settings": """

@@ -12,11 +12,11 @@ from nodes.gateway.execution.access import LockingAccess, ShardAccess, SnapshotA
 from nodes.gateway.execution.multi_step import run_internal_txn
 from nodes.gateway.execution.schema_changes import SchemaChanger
 from nodes.gateway.execution.services import Services
-from nodes.sql.plan import GatherStatement
+from nodes.sql.plan import BoundStatement, GatherStatement
 from nodes.sql.schema import DELETE_ROWS
-from txstore.errors import BadRequest
+from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol import notifications
-from txstore.protocol.effects import NOTIFY, Effect, compacted
+from txstore.protocol.effects import EFFECTS, NEXTVAL, NOTIFY, SETVAL, Effect, compacted
 from txstore.protocol.requests import Result, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -59,6 +59,13 @@ def extended(result: Result | msgspec.Raw, notices: list[dict[str, str]], effect
 def has_last_writes(gateway: Services, access: LockingAccess) -> bool:
     """Returns whether the gateway may have to write something before the commit."""
     return bool(access.events or _notified(access) or emptying_statements(gateway, access))
+
+
+def add_sequence_effects(error: StoreError, bounds: list[BoundStatement]) -> None:
+    """The shards check constraints after the evaluation, whose values of sequences still count for `currval`."""
+    effects = [it for each in bounds if each.gathered and each.gathered.session for it in each.effects]
+    if isinstance(error, ConstraintViolation) and (drawn := [it for it in effects if it.kind in (NEXTVAL, SETVAL)]):
+        error.info.detail = {EFFECTS: compacted(drawn), **error.info.detail}
 
 
 async def notifying_statements(gateway: Services, access: LockingAccess, deadline: int) -> list[Statement]:

@@ -23,7 +23,12 @@ from nodes.gateway.execution.access import (
     SnapshotAccess,
 )
 from nodes.gateway.execution.code import CodeExecutor
-from nodes.gateway.execution.effects import emptying_statements, has_last_writes, notifying_statements
+from nodes.gateway.execution.effects import (
+    add_sequence_effects,
+    emptying_statements,
+    has_last_writes,
+    notifying_statements,
+)
 from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, SnapshotSearchExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
@@ -80,6 +85,7 @@ class Executor:
                     found = await (self._direct(group) if is_direct else self._indirect(number, group[0]))
                 except StoreError as error:
                     error.info.statement = error.info.statement if len(group) > 1 else number
+                    add_sequence_effects(error, bounds)
                     raise
                 results += _split(found) if isinstance(found, msgspec.Raw) else found
                 size += sum(len(msgspec.msgpack.encode(each)) for each in results[number:]) if len(bounds) > 1 else 0

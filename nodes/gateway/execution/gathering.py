@@ -354,6 +354,7 @@ class GatherExecutor:
     async def _conclude(self, found: GatherResult, ranges: SequenceRanges) -> GatherResult:
         """Takes the run that counts, and raises its error."""
         self._ranges = None
+        self._bound.effects = self._page_effects + found.effects
         if found.error is not None and self._gathered.session and not self._bound.is_explained:
             found.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + found.effects
         if found.error is not None and NEEDS_LOCK in found.error.detail:

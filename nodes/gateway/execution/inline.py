@@ -61,7 +61,7 @@ class InlineExecutor:
     def _result(self, returned: list[rows.Row], count: int, checks: list[ConstraintCheck]) -> GatherResult:
         result = _as_result(self._bound, ShardRows(returned, count))
         encoded = msgspec.Raw(msgspec.msgpack.encode(result))
-        return GatherResult(encoded, count, checks=checks, effects=_drawn_values(self._gathered))
+        return GatherResult(encoded, count, checks=checks, effects=self._bound.effects)
 
     # -- writes in steps
 
@@ -121,7 +121,9 @@ class InlineExecutor:
         await ranges.begin(None, self._context)
         gathered.drawn = ranges.starts
         seed = gateway.statements.seed()
-        return try_inline(self._size, partial(evaluation.insert, self._context, gathered, inline, seed))
+        writes = try_inline(self._size, partial(evaluation.insert, self._context, gathered, inline, seed))
+        self._bound.effects = [] if writes is None else _drawn_values(gathered)
+        return writes
 
     def _row_update(self, inline: InlineUpdate) -> RowUpdate | None:
         return try_inline(self._size, partial(RowUpdate, self._context, self._gathered, inline))
@@ -216,7 +218,7 @@ class SingleRound:
         self._bound.row_count = returned.row_count
         result, gathered = _as_result(self._bound, returned), self._bound.gathered
         if gathered is not None and gathered.session:
-            result.effects = _drawn_values(gathered)
+            result.effects = self._bound.effects
         return result
 
 

@@ -158,11 +158,13 @@ def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[Cons
     for reference in plan.references:
         key, child, parent = _parts_of(plan, reference)
         if (children := changes.get(child.table.id)) is not None:
-            check = ConstraintCheck(context, reference.key, child, parent, b"")
+            check = ConstraintCheck(context, reference.key, child, parent, b"", shows_key=reference.shows_child_key)
             found += new_children(check, children, reference.may_have_orphans)
         if (parents := changes.get(parent.table.id)) is not None:
             lost = _only_in(sides_of(key, child, parent)[1], parents.removed, parents.added)
-            found += ConstraintCheck(context, reference.key, child, parent, b"", REMOVED_PARENTS).with_keys(lost)
+            check = ConstraintCheck(context, reference.key, child, parent, b"", REMOVED_PARENTS)
+            check.shows_key = reference.shows_parent_key
+            found += check.with_keys(lost)
     return found
 
 

@@ -48,6 +48,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     found: PackedRows = []
     is_recheck: bool = False
     database: str = ""
+    shows_key: bool = True  # see `ForeignKeyRef`
 
     @property
     def is_exclusion(self) -> bool:
@@ -127,6 +128,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
         printers = [types.printer(child.columns[at].type) for at in key.columns]
         shown = ["null" if value is None else show(value) for show, value in zip(printers, values, strict=True)]
         named = f"Key ({', '.join([table.columns[at].name for at in columns])})=({', '.join(shown)})"
+        named = named if self.shows_key else "Key"
         message = f'on table "{table.short_name or table.name}"'
         message += f' violates foreign key constraint "{self.constraint.short_name}"'
         if self.reason == REMOVED_PARENTS:
@@ -161,7 +163,7 @@ def merge_check(checks: list[ConstraintCheck], new: ConstraintCheck) -> list[Con
     many small statements need only few reads."""
     for at in reversed(range(len(checks))[-MERGE_WINDOW:]):
         old = checks[at]
-        if (old.constraint.id, old.reason) == (new.constraint.id, new.reason):
+        if (old.constraint.id, old.reason, old.shows_key) == (new.constraint.id, new.reason, new.shows_key):
             if len(old.keys) + len(new.keys) > MERGED_BYTES:
                 break
             keys = dict.fromkeys([*_decode_keys(old.keys), *_decode_keys(new.keys)])

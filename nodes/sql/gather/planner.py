@@ -11,11 +11,12 @@ from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable, Scan, SortKey
+from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported
-from txstore.protocol.roles import NO_GRANTS
+from txstore.protocol.roles import ADMIN, NO_GRANTS
 
 UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
 _FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number
@@ -110,6 +111,16 @@ class GatherPlanner:
         for key in {key.name: key for table in tables for key in entries.foreign_keys(table)}.values():
             child, parent = (self._table_index(entries.by_name[name]) for name in key.depends_on[:2])
             plan.references.append(ForeignKeyRef(without_ddl(key), child, parent, key.may_have_orphans))
+        if plan.references and plan.context.role_id != ADMIN:
+            self._hide_unreadable_keys()
+
+    def _hide_unreadable_keys(self) -> None:
+        entries, role = self._entries, self.plan.context.role_id
+        roles = Roles(entries.table(ROLES_ENTRY))
+        for each in self.plan.references:
+            child, parent = [entries.by_name[self.plan.tables[at].table.name] for at in (each.child, each.parent)]
+            each.shows_child_key = roles.may_select(role, child, each.detail.columns, entries.database)
+            each.shows_parent_key = roles.may_select(role, parent, each.detail.parent_columns, entries.database)
 
     def _add_sequences(self, top: Node, nodes: list[Node], loaded: list[TableDef]) -> None:
         """A sequence that is named by `pg_get_serial_sequence` may be any one, and all are `loaded` then."""
