@@ -58,6 +58,7 @@ _PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
 _PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
 _AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
 _ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
+_CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
 _CODE_KINDS = {"DOSTMT": BLOCK, "CALLSTMT": CALL}
 # DO and CALL keep their texts in a form that tree.py cannot parse.
 _RAW_NODES = re.compile(
@@ -128,12 +129,14 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         with suppress(Untranslatable):
             _plan_inline(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
-    _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql))
+    _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
     return plan
 
 
-def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str]) -> None:
+def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str], query: Node) -> None:
     plan.absent = entries.absent_names(identifiers)
+    if any(node[""] in _CALLS and node["location"] != "-1" for node in tree.walk(query)):
+        plan.absent += (entries.next_overload_marker,)
     plan.database = [(entries.database.name, entries.database.id, entries.database.version)]
     if identifiers & {"current_schema", "current_schemas"}:
         plan.catalog = entries.version
@@ -174,7 +177,7 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     plan.changed = [] if plan.is_explained else [each.name for each in targets]
     plan.gathered, plan.catalog = gathered, database.entries.version
     plan.outline = outline(plan)
-    _add_name_dependencies(database.entries, plan, set())
+    _add_name_dependencies(database.entries, plan, set(), query)
     return plan
 
 

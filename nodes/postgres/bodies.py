@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import pairwise
 
 from nodes.postgres.connection import quote_literal
-from nodes.postgres.rewriting import code_with_calls
+from nodes.postgres.rewriting import code_with_calls, mentions_relative_time
 from nodes.sql import text
 from txstore.errors import NotSupported
 from txstore.protocol.lexer import Token, name, tokenize
@@ -21,6 +21,11 @@ _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
 _EDGE, _QUOTE = "/*txstore*/", "$txstore$"  # pg_get_functiondef leaves out what is between any two of these
 _RECORD, _MARK = "pg_catalog.txstore_record", "IF pg_catalog.txstore_mark() THEN END IF"
 _END = re.compile(r"\s*;")
+_TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
+_RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
+_DECLARES_TIME = re.compile(
+    rf"(?:declare|;) (?!begin |else |loop )\S+ (?:constant )?{_TIME} (?:not null )?(?:: =|=|default)$"
+)
 # These begin a part of a control structure, which ends with the other word.
 _HEADS = (
     dict.fromkeys(("if", "elsif", "elseif", "when", "case"), "then")
@@ -37,7 +42,8 @@ def adapted_function(script: str) -> str:
     tag = body[: body.index("$", 1) + 1]
     head = script[: _body_span(script)[0]]
     may_record = "\n LANGUAGE plpgsql\n" in head and "\n RETURNS trigger\n" not in head
-    adapted = _adapted(body[len(tag) : -len(tag)], may_record)
+    returns = _RETURNS_TIME.search(head)
+    adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")
     return script if tag in adapted else _with_body(script, tag + adapted + tag)
 
 
@@ -82,8 +88,9 @@ def _with_body(script: str, body: str) -> str:
     return script[:start] + body + script[end:]
 
 
-def _adapted(body: str, may_record: bool) -> str:
+def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
     """Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions."""
+    body = _with_time_casts(body, returned_time)
     edits, statements = [], list(_statements(body))
     records = may_record and any(
         each[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(each) for each in statements
@@ -105,6 +112,19 @@ def _adapted(body: str, may_record: bool) -> str:
             before = f"{_EDGE}IF {_RECORD}(E{escaped}) IS NULL THEN END IF;{_EDGE}"
             edits.append((Token("", whole.start, end.end()), f"{before}{sql}{end[0]}{_EDGE}{_MARK};{_EDGE}"))
     return code_with_calls(text.StatementText(body, "").edited(edits).sql)
+
+
+def _with_time_casts(body: str, returned_time: str) -> str:
+    """PL/pgSQL converts a result or a variable's default without our casts, and would read 'now' by its own clock."""
+    tokens, edits = tokenize(body) if mentions_relative_time(body) else [], []
+    for at, (each, following) in enumerate(pairwise(tokens)):
+        if each.text[0] == "'" and following.text == ";" and mentions_relative_time(each.text):
+            before = " ".join([it.text for it in tokens[max(0, at - 16) : at]])
+            if declared := _DECLARES_TIME.search(before):
+                edits.append((each, f"{each.text}{_EDGE}::text::{declared[1]}{_EDGE}"))
+            elif returned_time and before.endswith((" return", " return next")):
+                edits.append((each, f"{each.text}{_EDGE}::text::{returned_time}{_EDGE}"))
+    return text.StatementText(body, "").edited(edits).sql
 
 
 def _only_executes(tokens: list[Token]) -> bool:

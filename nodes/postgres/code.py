@@ -392,9 +392,9 @@ class _Dependencies:
         """A check after the whole statement is too late if a handler or a later write could mend the violation."""
         found, operations = set(), self._planner.operations
         for each in () if self._work.gathered.is_restore else self._planner.plan.references:
-            count = sum([len(operations.get(at, ())) for at in {each.child, each.parent}])
+            may_catch = self._catches and (each.child in operations or each.parent in operations)
             is_immediate = not is_deferred(self._discovery.modes, each.key.name, each.detail.timing)
-            if count > (0 if self._catches else 1) and is_immediate and not each.may_have_orphans:
+            if (may_catch or self._planner.may_mend(each)) and is_immediate and not each.may_have_orphans:
                 found.add(each.key.name)
         return found
 

@@ -46,6 +46,7 @@ from txstore.protocol.requests import Result as StatementResult
 
 MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 50_000, 5 * MAX_ROW_BYTES // 2  # more changes go through spilled.py
 SPOOL_ROWS, SPOOL_BYTES = 20_000, 4 << 20  # of a page of a spooled result
+_BODY_COLUMNS = {"prosrc", "routine_definition"}
 _UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
 
 
@@ -108,9 +109,10 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     explain_format: str = "text"
 
     def run(self, evaluator: Evaluator) -> GatherResult:
-        needs_stable_ids = self.as_text and self.gathered.plan.reads_catalogs
+        plan = self.gathered.plan  # only the database for tools has stable ids, and the bodies as they were written
+        is_for_tools = plan.reads_catalogs and (self.as_text or bool(_BODY_COLUMNS & text.identifiers_in(plan.sql)))
         session = self.gathered.session
-        with process.in_database_of(self.user, session, self.layer) if needs_stable_ids else nullcontext():
+        with process.in_database_of(self.user, session, self.layer) if is_for_tools else nullcontext():
             return with_database(
                 evaluator,
                 self.catalog_ts,

@@ -87,6 +87,10 @@ def script_with_keywords(script: str) -> str:
     return text.StatementText(script, DDL).edited(edits).sql
 
 
+def mentions_relative_time(sql: str) -> bool:
+    return _RELATIVE_TIMES.search(sql) is not None
+
+
 def mentions_keywords(sql: str) -> bool:
     return _KEYWORDS.search(sql) is not None
 

@@ -22,7 +22,7 @@ from nodes.sql.schema import (
     ForeignKeyDef,
     TableDef,
 )
-from txstore.protocol.namespaces import BUILT_IN, marker_name, namespace_of
+from txstore.protocol.namespaces import BUILT_IN, marker_name, namespace_of, overload_marker_name
 from txstore.protocol.requests import DEFAULT_CONTEXT
 
 
@@ -122,6 +122,17 @@ class Catalog:
             if not namespace_of(name) and detail.namespace + name not in self.by_name:
                 found.add(detail.namespace + name)
         return tuple(sorted(found - self.dropped_names))
+
+    def overload_markers(self, namespace: str) -> list[TableDef]:
+        found: list[TableDef] = []
+        while (marker := self.table(overload_marker_name(namespace, len(found)))) is not None:
+            found.append(marker)
+        return found
+
+    @property
+    def next_overload_marker(self) -> str:
+        """A plan with a call needs this name to stay absent, because it cannot list all possible overloads."""
+        return overload_marker_name(self.namespace, len(self.overload_markers(self.namespace)))
 
     def dependents(self, entry: TableDef) -> list[TableDef]:
         return _ordered(self.by_name[name] for name in self._dependents.get(entry.name, ()))

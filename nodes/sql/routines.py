@@ -9,10 +9,10 @@ import re
 from collections.abc import Iterable
 from functools import lru_cache
 
-from nodes.sql.catalog import Catalog, closure
-from nodes.sql.schema import INDEX, ROUTINES, TABLE, TRIGGER, VIEW, TableDef
+from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.sql.schema import DOMAIN, INDEX, ROUTINES, TABLE, TRIGGER, TYPE, VIEW, TableDef
 from nodes.sql.text import identifiers_in
-from txstore.protocol.lexer import tokenize
+from txstore.protocol.lexer import name, tokenize
 
 _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_violation", "foreign_key_violation",
              "exclusion_violation"}  # fmt: skip
@@ -54,17 +54,26 @@ def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
     return needs_routine(entries, [e for e in entries.dependencies(table) if has_check or e.kind not in ROUTINES])
 
 
-def with_stored_results(entries: Catalog) -> list[TableDef]:
-    """Returns the routines that an index or a generated column may call."""
+def with_stored_results(entries: Catalog, callers: Iterable[TableDef]) -> list[TableDef]:
+    """Returns the routines that the indexes or generated columns among `callers` may call, also through a domain."""
 
     def called_by(entry: TableDef) -> list[TableDef]:
-        return [each for each in (*entries.dependencies(entry), *named_by(entries, entry)) if each.kind in ROUTINES]
+        used = [*entries.dependencies(entry), *named_by(entries, entry)]
+        return [each for each in used if each.kind in (*ROUTINES, DOMAIN, TYPE)]
 
     found = []
-    for entry in [each for each in entries.by_name.values() if each.kind in (INDEX, TABLE)]:
+    for entry in [each for each in callers if each.kind in (INDEX, TABLE)]:
         generated = names_in(" ".join([each.default_sql for each in entry.columns if each.is_generated]))
         found += [each for each in called_by(entry) if entry.kind == INDEX or each.short_name in generated]
-    return closure(found, called_by)
+    return [each for each in closure(found, called_by) if each.kind in ROUTINES]
+
+
+def unrecorded_relations(entries: Catalog, routine: TableDef) -> list[TableDef]:
+    """Returns the tables and views that only its body names, with their schemas. An index has no search path."""
+    words = [name(token.text) for body in _bodies(routine.script) for token in tokenize(body)]
+    paths = [words[at - 1 : at + 2] for at in range(1, len(words) - 1) if words[at] == "."]
+    found = [entries.table(entries.namespace + name_in_catalog(TABLE, path[0], path[2])) for path in paths]
+    return [it for it in found if it is not None and it.kind in (TABLE, VIEW) and it.name not in routine.depends_on]
 
 
 def needs_no_table(entries: Catalog, entry: TableDef) -> bool:

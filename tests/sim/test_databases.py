@@ -148,3 +148,14 @@ def test_embedded_databases_are_dropped_and_made_again(simulation: Simulation, m
         assert run(simulation, "SELECT current_database()", StatementContext(database=name)) == [[name]]
     kept = run(simulation, "SELECT datname FROM txstore_real_pg_database WHERE datname ~ '^worker.+_'")
     assert len(kept) <= 3  # two are in use, and the supervisor may have been shrinking another one
+
+
+@pytest.mark.long
+def test_the_shards_refuse_a_plan_whose_function_has_a_new_overload(simulation: Simulation) -> None:
+    reads = ["SELECT length(v::varchar) FROM t WHERE id = 1", "SELECT sqrt(u) FROM t"]
+    for sql in (TABLE, "INSERT INTO t VALUES (1, 'a', 1)", "CREATE SCHEMA tenant"):
+        run(simulation, sql)
+    for sql, function in zip(reads, ("length(varchar)", "sqrt(int)"), strict=True):
+        assert run(simulation, sql, TENANT) == [[1]]
+        assert run(simulation, f"CREATE FUNCTION tenant.{function} RETURNS int RETURN 7") == []
+        assert run_outdated(simulation, sql, TENANT) == [[7]]

@@ -26,6 +26,7 @@ LONG_SCRIPTS = (
     "routine_definitions",
     "routine_surroundings",
     "reloading",
+    "routine_edge_cases",
     "inline",
     "names",
     "extensions",

@@ -6,6 +6,7 @@
 | `@shop#17/accounts` | an object of the database that was created as `shop`, with the id 17        |
 | `@/shop`            | the database that is called `shop` now                                      |
 | `@shop#17.0/`       | a *marker*: that database does not have its first name yet, or not any more |
+| `@shop#17.0.2/`     | a marker: that database has overloaded built-in functions for a third time  |
 
 *Invariant*: a namespace never serves a second database, and no object's own name has one of these forms.
 """
@@ -29,6 +30,10 @@ def new_namespace(database: str, id: int) -> str:
 
 def marker_name(namespace: str, renames: int) -> str:
     return f"{namespace[:-1]}.{renames}/"
+
+
+def overload_marker_name(namespace: str, number: int) -> str:
+    return f"{namespace[:-1] or '@#0'}.0.{number}/"
 
 
 def namespace_of(name: str) -> str:

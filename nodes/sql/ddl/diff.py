@@ -82,19 +82,26 @@ class SchemaDiff:
 
     def _refuse_changed_results(self, entries: Catalog) -> None:
         """Loading a row computes its generated columns and index keys again, and must get the stored values."""
-        if not entries.has_code:
+        called = {each.name for each in self.after.values() if each.body}
+        if not entries.has_code and not called:
             return
+        altered = [it for it in self.new.values() if it.name in self._altered and not self._is_restore]
+        callers = [it for it in altered if it.kind in (schema.INDEX, schema.TABLE) and called & set(it.depends_on)]
         pairs = [(self.before.get(id), self.after.get(id)) for id in self.before | self.after]
         changed = [(old, new) for old, new in pairs if old and old != new and old.kind not in _NEVER_COMPUTED_WITH]
         added = [new for old, new in pairs if new and new.body and (old is None or old.name != new.name)]
         taken = {each.short_name for each in self.before.values() if each.body}
         overloads = [] if self._is_restore else [each for each in added if each.overloads or each.short_name in taken]
-        if not changed and not overloads:
+        if not changed and not overloads and not callers:
             return
         replaced = {each.name for each in self.old.values()}
         remaining = Catalog(0, [*[e for e in entries.by_name.values() if e.name not in replaced], *self.new.values()])
         remaining.database = entries.database
-        for routine in routines.with_stored_results(remaining):
+        for routine in routines.with_stored_results(remaining, callers):
+            for relation in routines.unrecorded_relations(remaining, routine):
+                message = f"an index or a generated column with {routine.sql_name}, whose body names"
+                raise NotSupported(f"{message} the {relation.kind} {relation.sql_name}")
+        for routine in routines.with_stored_results(remaining, remaining.by_name.values()):
             names = routines.unrecorded_names(routine.script)
             named = {each.name for catalog in (entries, remaining) for each in catalog.mentioned(names)}
             found = [old for old, new in changed if _changes_results(routine, names, old.name in named, old, new)]
@@ -306,6 +313,9 @@ def _changes_results(
         return True
     if new is None or new.name != old.name:
         return is_named or not names.isdisjoint(old.members)
+    if old.kind == schema.TYPE and not old.labels:  # a field may have a new name
+        lost = routines.names_in(old.script.partition(";")[0]) - routines.names_in(new.script.partition(";")[0])
+        return not names.isdisjoint(lost)
     return any(schema.literal(label) in routine.script for _, label in old.labels.items() - new.labels.items())
 
 

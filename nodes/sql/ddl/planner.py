@@ -51,6 +51,7 @@ from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.namespaces import marker_name, namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, StatementContext, TimeSettings
+from txstore.protocol.roles import NO_GRANTS
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_DEFINITION_BYTES = 256 << 10
@@ -244,8 +245,9 @@ def plan_change(
         if diff.old[id].id in request.converted:
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
     others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
-    if any(diff.after[id].overloads for id in put) and all(each.name != entries.database.name for each in built_in):
-        others.append(entries.database)  # every plan relies on it
+    if any(diff.after[id].overloads and (id not in diff.old or diff.old[id].script != put[id].script) for id in put):
+        name = entries.next_overload_marker
+        others.append(replace(entries.database, id=0, name=name, short_name=name, script="", privileges=NO_GRANTS))
     commit = commit_of(request, entries, [*put.values(), *others, *built_in], dropped + abandoned)
     if any(each.script == PUBLIC_DROPPED for each in built_in):
         lock_namespace(commit, entries.namespace)
@@ -277,7 +279,7 @@ def _plan_purge(request: DdlRequest, entries: Catalog, marker: TableDef) -> DdlP
         commit = commit_of(request, entries, [replace(marker, script="-- purging")], contents[:BATCH_ENTRIES])
     else:
         markers = [entries.by_name[marker_name(namespace, at)] for at in range(database_def(marker).renames + 1)]
-        commit = commit_of(request, entries, [], contents + markers)
+        commit = commit_of(request, entries, [], contents + markers + entries.overload_markers(namespace))
     lock_namespace(commit, namespace)
     return DdlPlan(commit, [], needs_clean_up=has_more)
 

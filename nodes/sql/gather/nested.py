@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from nodes.sql import tree
 from nodes.sql.catalog import Catalog
 from nodes.sql.gather import indexes, reads
-from nodes.sql.gather.planner import INSERT, GatherPlanner, rounds_of, unique_keys, without_ddl
+from nodes.sql.gather.planner import DELETE, INSERT, MERGE, UPDATE, GatherPlanner, rounds_of, unique_keys, without_ddl
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.scans import ScanCollector
 from nodes.sql.gather.steps import ComputeValues
-from nodes.sql.plan import EqualityFilter, GatherPlan, Scan, TopN
+from nodes.sql.plan import EqualityFilter, ForeignKeyRef, GatherPlan, Scan, TopN
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import OidResolver, conjuncts
 from nodes.sql.schema import SEQUENCE, SKIP_LOCKED, TABLE, WAIT, TableDef
@@ -51,6 +51,7 @@ class NestedPlanner(GatherPlanner):
         self.versions: dict[int, list[Row]] | None = None  # all rows that the run has written, if they are known
         self.peeks_all = self.has_upserts = False
         self.operations: dict[int, set[str]] = {}
+        self._assigned: set[tuple[int, int]] = set()  # the positions of the tables and the columns that are updated
         self.sampled: dict[str, TableDef] = {}
         self._lookups: dict[tuple[object, ...], list[Scan]] = {}
 
@@ -67,7 +68,28 @@ class NestedPlanner(GatherPlanner):
                             _UPSERT if node["onConflictAction"] == _UPSERT else node["operation"],
                         }
                         self.has_upserts = self.has_upserts or node["onConflictAction"] != "0"
+                        self._add_assigned(table, node)
         self.write_to([self.plan.tables[at].table for at in [*self.plan.written, *self.operations]])
+
+    def _add_assigned(self, table: TableDef, node: Node) -> None:
+        """Code that changes the schema may have columns which the entry lacks."""
+        numbers = [number for each in node["updateColnosLists"] or () for number in tree.numbers(each)]
+        for number, at in enumerate(table.visible, 1):
+            if number in numbers or node["operation"] == MERGE:
+                self._assigned.add((self._table_index(table), at))
+
+    def may_mend(self, key: ForeignKeyRef) -> bool:
+        """Returns whether one write of the run may have violated the foreign key, and a later one mended that."""
+        written = [(at, each) for at in {key.child, key.parent} for each in self.operations.get(at, ())]
+        if len(written) != 1:
+            return bool(written)
+        table, operation = written[0]
+        if operation in (INSERT, UPDATE) and self.versions is not None and len(self.versions.get(table, ())) < 2:
+            return False
+        if operation in (INSERT, DELETE):
+            return key.child == key.parent
+        columns = [(key.child, at) for at in key.detail.columns]
+        return not self._assigned.isdisjoint(columns + [(key.parent, at) for at in key.detail.parent_columns])
 
     def _scanned(self, id: str) -> tuple[int, TableDef] | None:
         entry = self._entry_of(id)
