@@ -53,7 +53,13 @@ _BUILT_IN = {name: _built_in(name) for name in BUILT_IN}
 
 def find_database(lookup: Callable[[str], TableDef | None], name: str) -> TableDef | None:
     """A built-in database has the id 0 until it is altered."""
-    return lookup(DATABASE_PREFIX + name) or _BUILT_IN.get(name)
+    found = lookup(DATABASE_PREFIX + name)
+    return found if found is not None and _is_database(found) else _BUILT_IN.get(name)
+
+
+def _is_database(entry: TableDef) -> bool:
+    """Early builds of 0.3.0 allowed such a name for any object."""
+    return entry.kind == DATABASE and entry.name.startswith(DATABASE_PREFIX)
 
 
 def require_database(lookup: Callable[[str], TableDef | None], name: str, namespace: str = "") -> TableDef:
@@ -66,5 +72,5 @@ def require_database(lookup: Callable[[str], TableDef | None], name: str, namesp
 
 
 def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:
-    found = _BUILT_IN | {each.short_name: each for each in entries if each.name.startswith(DATABASE_PREFIX)}
+    found = _BUILT_IN | {each.short_name: each for each in entries if _is_database(each)}
     return [found[name] for name in sorted(found)]

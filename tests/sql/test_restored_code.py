@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
+from nodes.sql.databases import all_databases, find_database
+from nodes.sql.schema import SYSTEM_TABLE
 from tests.support.backups import back_up, restore_from
 from tests.support.waiting import eventually
 from txstore.protocol import temporary
-from txstore.protocol.requests import Request, Statement, StatementContext
+from txstore.protocol.requests import Request, SchemaObject, Statement, StatementContext
+from txstore.server.backups.archive import BackupError
+from txstore.server.backups.databases import by_database, selected_ids
 from txstore.server.backups.targets import Target
 
 pytestmark = pytest.mark.long
@@ -62,3 +67,24 @@ def test_a_table_stays_readable_when_its_owner_loses_the_function_of_an_index(st
     store.execute("REVOKE EXECUTE ON FUNCTION positive FROM PUBLIC")
     store.execute("SELECT positive(1)")
     assert store.execute("SELECT rank() OVER () FROM owned").rows == []
+
+
+def test_a_table_with_an_index_on_its_row_gets_no_other_name(client, tmp_path):
+    one = client.in_database("one")
+    one.execute("CREATE TABLE t (a int)", timeout=60)
+    one.execute("CREATE FUNCTION sqrt(t) RETURNS int IMMUTABLE RETURN $1.a", timeout=60)
+    one.execute("CREATE INDEX whole ON t (sqrt(t))", timeout=60)
+    archive = back_up(client, tmp_path)
+    with pytest.raises(BackupError, match="the index whole needs the row type"):
+        restore_from(client, archive, Target(table="t", database="one"), "u")
+    assert restore_from(client, archive, Target(database="one"), "two") == (1, 0)
+    client.execute("DROP DATABASE one", timeout=60)
+    eventually(lambda: not any(each.name.startswith("@one") for each in client.definitions()))
+
+
+def test_an_older_table_with_a_reserved_name_is_no_database(caplog):
+    table, saved = replace(SYSTEM_TABLE, name="@/x"), SchemaObject(9, "@/x", "table", 9, '"@/x"', "", [], [])
+    assert find_database({table.name: table}.get, "x") is None
+    assert (all_databases([table]), by_database([saved])) == (all_databases([]), by_database([]))
+    assert selected_ids([saved], "", "") == set()
+    assert '"@/x" is left out' in caplog.text

@@ -32,7 +32,7 @@ from nodes.sql.schema import SCHEMA, SEQUENCE, SHARED_KINDS, TABLE, DatabaseDef,
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.database_commands import COMMENT, CREATE, DROP, RENAME, SET, DatabaseCommand
-from txstore.protocol.namespaces import BUILT_IN, local_name, marker_name, namespace_of, new_namespace
+from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, local_name, marker_name, namespace_of, new_namespace
 from txstore.protocol.roles import ADMIN, Privileges
 
 MAX_DATABASES = 1_000  # every embedded database lists them all
@@ -147,6 +147,8 @@ class DatabasePlanner:
     def _refuse_existing(self, name: str) -> None:
         if self._find(name) is not None:
             raise BadRequest(f'database "{name}" already exists', sqlstate="42P04")
+        if (older := self._entries.table(DATABASE_PREFIX + name)) is not None:
+            raise NotSupported(f'the database "{name}" beside the {older.kind} "{older.name}": choose another name')
 
     def _create(self) -> DdlPlan:
         name, options, entries = self._command.name, self._command.options, self._entries

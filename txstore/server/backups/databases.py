@@ -1,5 +1,6 @@
 """Splits the definitions of a backup by database. A backup itself copies the whole catalog, so it cannot omit one."""
 
+import logging
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -10,6 +11,8 @@ from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX, DEFAULT_DATAB
 from txstore.protocol.requests import SchemaObject
 from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
+
+logger = logging.getLogger(__name__)
 
 
 class Database(NamedTuple):
@@ -32,7 +35,7 @@ def by_database(definitions: list[SchemaObject]) -> dict[str, Database]:
     """Leaves out the objects of a database that was still being copied, or was dropped already."""
     found = {namespace: Database(name, None, []) for name, namespace in BUILT_IN.items()}
     for each in definitions:
-        if each.name.startswith(DATABASE_PREFIX):
+        if each.name.startswith(DATABASE_PREFIX) and each.kind == "database":
             found[each.namespace] = Database(each.local_name, each, [])
     for each in definitions:
         if (database := found.get(namespace_of(each.name))) is not None:
@@ -47,6 +50,9 @@ def selected_ids(definitions: list[SchemaObject], database: str, table: str) -> 
         raise BackupError(f"there was no database {database} at that time: give the name that it had then")
     if database in BUILT_IN and not table:
         raise BackupError(f"the built-in database {database} is restored only with the whole store, or table by table")
+    for each in definitions if not database and not table else ():
+        if each.name.startswith(DATABASE_PREFIX) and each.kind != "database":
+            logger.warning('the %s "%s" is left out, because its name is reserved by now', each.kind, each.name)
     chosen = [found[database or DEFAULT_DATABASE]] if database or table else list(found.values())
     objects = schema.of_table(chosen[0].objects, table) if table else [it for each in chosen for it in each.objects]
     return {each.id for each in objects} | {each.entry.id for each in chosen if each.entry}

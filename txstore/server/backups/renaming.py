@@ -4,6 +4,7 @@ PostgreSQL has printed the scripts, so these names stand only in a few known pla
 """
 
 from collections.abc import Iterator
+from itertools import pairwise
 
 from msgspec.structs import replace
 from psycopg.sql import Identifier
@@ -28,6 +29,9 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
         rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
         raise BackupError(f"the table cannot be called {new_name}: the new name {rule}")
     own = [each for each in definitions if each is table or _is_owned(each, table)]
+    for part in [each for each in own if new != old and _needs_row_type(each, table, definitions)]:
+        message = f"the {part.kind} {part.name} needs the row type of {name}, so the table cannot get another name"
+        raise BackupError(f"{message}: restore it as {name} into another cluster")
     short = {_short_name(each): _part_name(each, old, new) for each in own}
     full = {each.name: each.name.removesuffix(_short_name(each)) + short[_short_name(each)] for each in own}
     renamed = [
@@ -41,6 +45,13 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
         for each in own
     ]
     return renamed, [each for each in definitions if each not in own]
+
+
+def _needs_row_type(part: SchemaObject, table: SchemaObject, definitions: list[SchemaObject]) -> bool:
+    """PostgreSQL prints a whole row as `name.*`."""
+    has_row = (".", "*") in pairwise(each.text for each in lexer.tokenize(part.script))
+    called = [each for each in definitions if each.kind == schema.FUNCTION and each.name in part.needs]
+    return part is not table and (has_row or any(table.name in each.needs for each in called))
 
 
 def _is_owned(part: SchemaObject, table: SchemaObject) -> bool:
