@@ -106,6 +106,8 @@ class LeaderReads:
         state = self.participant.state
         ts = max(state.largest_ts, state.watermarks.horizon)
         is_contended = bool(self._in_flight_below(required, NO_TIMESTAMP))
+        for each in message.fragments:  # a prepared name may be committed above `ts`
+            is_contended = is_contended or state.may_have_any(each.absent, NO_TIMESTAMP)
         rows = None if is_contended or not ts else self.reader.try_inline(message.fragments, ts)
         if rows is None:
             self.reader.refuse(message, BUSY)
