@@ -1,6 +1,7 @@
 """Runs each application's steps on a new PostgreSQL and on a new cluster, and prints a table of the results.
 
-Exits with 1 if an outcome differs. A run of one side is compared with the last run of the other, if there is one.
+Exits with 1 if an outcome differs, unless the application lists it as known. A run of one side is compared with the
+last run of the other, if there is one.
 """
 
 from __future__ import annotations
@@ -37,16 +38,19 @@ def summary(result: Result | None) -> str:
 
 
 def report(steps: list[tuple[Application, str]]) -> bool:
-    """Prints the differences and the table, and returns whether there is a difference."""
-    rows, lines = [], []
+    """Prints the differences and the table, and returns whether a difference is not a known one."""
+    rows, lines, has_unknown = [], [], False
     for app, step in steps:
         postgres, store = (saved(log_of(app, step, side)) for side in SIDES)
         found = differences(postgres, store)
-        lines += [f"{app.name}, {step}: {name}: {description}" for name, description in found.items()]
+        for name, description in found.items():
+            reason = f" (known: {app.known[name]})" if name in app.known else ""
+            lines.append(f"{app.name}, {step}: {name}: {description}{reason}")
+            has_unknown |= not reason
         ratio = f"{store.seconds / postgres.seconds:.1f}" if postgres and store else ""
         rows.append(f"| {app.name} | {step} | {summary(postgres)} | {summary(store)} | {ratio} | {len(found)} |")
     print(*lines, "", HEADER, *rows, sep="\n")
-    return bool(lines)
+    return has_unknown
 
 
 def main() -> int:

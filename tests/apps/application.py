@@ -7,7 +7,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from nodes.postgres.server import installation
@@ -23,6 +23,7 @@ class Application:
     steps: dict[str, str]  # shell commands by name, in their order
     source: str = ""  # a release whose source archive has files that its wheel lacks
     python: str = sys.executable
+    known: dict[str, str] = field(default_factory=dict)  # the tests that may differ, with the reasons
 
     @classmethod
     def named(cls, name: str) -> Application:
