@@ -41,6 +41,8 @@ def adapted_function(script: str) -> str:
         return script
     tag = body[: body.index("$", 1) + 1]
     head = script[: _body_span(script)[0]]
+    if "\n LANGUAGE sql\n" in head and "\n LANGUAGE plpgsql\n" not in head:
+        return _with_body(script, tag + code_with_calls(body[len(tag) : -len(tag)]) + tag)
     may_record = "\n LANGUAGE plpgsql\n" in head and "\n RETURNS trigger\n" not in head
     returns = _RETURNS_TIME.search(head)
     adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")

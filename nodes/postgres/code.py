@@ -206,6 +206,9 @@ class _Run(Evaluation):
     def _execute(self, before: list[Result]) -> GatherResult:
         self._before = before
         found = super()._execute(before)
+        for name in [each.name for each in found.effects if each.kind == SET_LOCAL]:
+            if any(routines.may_undo_setting(self._database.entries, each, name) for each in self._code):
+                raise NotSupported(f"a local set_config of {name} in a function with a SET clause for it: use only one")
         for each in found.effects if self._outcome.replay else ():  # the replay has only one value of each setting
             if each.kind in (SET, SET_LOCAL) and not _REPLAYABLE_SETTING.fullmatch(each.name):
                 raise NotSupported(f"set_config of {each.name} in code that changes the schema: use SET before it")

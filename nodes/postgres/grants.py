@@ -37,6 +37,10 @@ def _lexemes(sql: str) -> list[str]:
     return found if changes_privileges(found) else []
 
 
+def _target(lexemes: list[str]) -> list[str]:
+    return lexemes[lexemes.index("on") + 1 :] if "on" in lexemes else []
+
+
 def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
     """Returns identifiers for what the statements may change without naming it. The store's own tables stay."""
     found = set[str]()
@@ -59,7 +63,7 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
     """Call it before a statement's dry run. Raises NotSupported for effects that no entry would record."""
     if not (lexemes := _lexemes(sql)):
         return
-    target = lexemes[lexemes.index("on") + 1 :] if "on" in lexemes else []
+    target = _target(lexemes)
     for kind in _WITHOUT_ENTRIES:
         if target[: len(kind)] == kind and target[1:2] not in _AFTER_A_TABLE:
             raise NotSupported(f"privileges ON {' '.join(kind).upper()}")
@@ -69,14 +73,14 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
     if (lexemes[0] == "reassign" or lexemes[-3:-1] == ["owner", "to"]) and database.is_admin:
         database.connection.run(f"CALL pg_catalog.txstore_let_own({quote_literal(name(lexemes[-1]))}, {ADMIN})")
     if ("on", "all") in pairwise(lexemes):
-        _lend_unrecorded(database)
+        _own_internal_objects(database)
     elif target and any(
         each.name.startswith(RESERVED_PREFIX) for each in database.entries.mentioned(set(map(name, target)))
     ):
         raise BadRequest("permission denied for the store's own tables", sqlstate="42501")
 
 
-def _lend_unrecorded(database: EmbeddedDatabase) -> None:
+def _own_internal_objects(database: EmbeddedDatabase) -> None:
     """PostgreSQL would refuse ON ALL because of the store's own tables, or of a function that an extension must not
     offer. So the role owns them until the rollback."""
     owner = Privileges(database.context.role_id)
@@ -129,8 +133,7 @@ def _after_owned(database: EmbeddedDatabase, lexemes: list[str], old: Privileges
 
 
 def is_on_database(sql: str) -> bool:
-    lexemes = _lexemes(sql)
-    target = lexemes[lexemes.index("on") + 1 :] if "on" in lexemes else []
+    target = _target(_lexemes(sql))
     return target[:1] == ["database"] and target[1:2] not in _AFTER_A_TABLE
 
 

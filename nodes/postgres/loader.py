@@ -18,11 +18,12 @@ from nodes.sql.ddl.legacy import may_be_unreadable
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.routines import has_triggers
-from nodes.sql.schema import BYTEA, TableDef, quote
+from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TableDef, quote
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import TimeSettings, Value
+from txstore.protocol.roles import ADMIN
 from txstore.protocol.zones import rules_of
 
 ANALYSED_ROWS = 500  # PostgreSQL needs statistics to find a good plan for more rows
@@ -126,8 +127,7 @@ def as_table(table: TableDef, statement: str, sql_name: str = "") -> str:
 
 def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[TableDef]:
     """Returns the entries that values such as a REGCLASS name. PostgreSQL takes these only while it has the entries."""
-    oid_types = ("REGCLASS", "REGTYPE", "REGNAMESPACE", "REGCOLLATION", "REGCONFIG", "REGDICTIONARY")
-    positions = [at for at in table.visible if table.columns[at].type.startswith(oid_types)]
+    positions = [at for at in table.visible if re.match(OBJECT_ID_TYPES, table.columns[at].type.lower())]
     identifiers = {short_name for at in positions for row in rows for short_name in identifiers_in(row[at] or "")}
     for at in [at for at in table.visible if _has_identifier_field(entries, table.columns[at].type)]:
         pieces = {piece for row in rows for piece in re.split(r'[\\"]+', row[at] or "")}  # each level adds quotes
@@ -138,7 +138,7 @@ def named_in(entries: Catalog, table: TableDef, rows: Sequence[Row]) -> list[Tab
 def _has_identifier_field(entries: Catalog, type: str) -> bool:
     """Returns whether a user's type has a REGCLASS or the like at any depth. Then all its fields count as names."""
     parts = [] if types.is_built_in(type) else closure(entries.mentioned(identifiers_in(type)), entries.dependencies)
-    return any(re.search(r" reg(class|type|namespace|collation|config|dictionary)\b", each.script) for each in parts)
+    return any(re.search(rf" {OBJECT_ID_TYPES}\b", each.script) for each in parts)
 
 
 def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], existing: list[TableDef]) -> None:
@@ -150,8 +150,13 @@ def refuse_new_names(entries: Catalog, table: TableDef, rows: Sequence[Row], exi
 
 
 def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
-    """Raises NotSupported for a value that PostgreSQL prints but does not read, such as an overloaded REGPROC."""
+    """Raises NotSupported for a value that PostgreSQL prints but does not read, such as an overloaded REGPROC, and
+    for the REGROLE of a role that may be dropped or renamed."""
     for column in (table.columns[at] for at in table.visible):
+        if column.type.startswith("REGROLE") and connection.rows(
+            f"SELECT 1 FROM {table.sql_name} WHERE {ADMIN} <= ANY(ARRAY[{quote(column.name)}]::oid[]) LIMIT 1"
+        ):
+            raise NotSupported("storing the regrole of a user or a group: store it as text")
         if column.type.startswith(("REGPROC", "REGOPER", "PG_")):
             try:
                 connection.run(f"SELECT count({quote(column.name)}::text::{column.type}) FROM {table.sql_name}")

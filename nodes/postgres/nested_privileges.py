@@ -28,12 +28,12 @@ class NestedPrivileges:
 
     def check(self, probed: set[str], has_timed_out: bool) -> tuple[int, set[str]]:
         """Returns how many of the statements count, and the tables that need probes. Raises NotSupported."""
-        doubtful = self._denied([(at, str(self._database.context.role_id)) for at in range(len(self._statements))])
-        needed = {name for at in doubtful for name in self._tables(self._statements[at]["rtable"]).values()}
+        unproven = self._denied([(at, str(self._database.context.role_id)) for at in range(len(self._statements))])
+        needed = {name for at in unproven for name in self._tables(self._statements[at]["rtable"]).values()}
         if not needed <= probed:
-            return min(doubtful), probed | needed
-        denied = self._denied([(at, role) for at in doubtful for role in self._roles[at] if role])
-        denied |= {at: name for at, name in doubtful.items() if not self._is_witnessed(at)}
+            return min(unproven), probed | needed
+        denied = self._denied([(at, role) for at in unproven for role in self._roles[at] if role])
+        denied |= {at: name for at, name in unproven.items() if not self._has_known_role(at)}
         if denied and not has_timed_out:  # else the statement may not have begun, and another run follows
             name = denied[min(denied)]
             raise NotSupported(f"an exception handler for a missing privilege on {name}: use has_table_privilege")
@@ -50,7 +50,7 @@ class NestedPrivileges:
         query = f"SELECT * FROM txstore_denied({quote_literal(msgspec.json.encode(wanted).decode())})"
         return {int(at): name for at, name in self._database.connection.rows(query)} if wanted else {}
 
-    def _is_witnessed(self, at: int) -> bool:
+    def _has_known_role(self, at: int) -> bool:
         """Only a scan surely reports its own role. Another statement may have got the role of a failed planning."""
         nodes, ranges = list(tree.walk(self._statements[at])), self._statements[at]["rtable"]
         if self._tables([ranges[int(each["scanrelid"]) - 1] for each in nodes if each.get("scanrelid", "0") != "0"]):

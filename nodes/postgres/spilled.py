@@ -17,6 +17,7 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.connection import Result, quote_literal
+from nodes.postgres.context import leave
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, encoded_steps
 from nodes.postgres.temp_files import space
@@ -120,6 +121,7 @@ class SpilledEvaluation(Evaluation):
 
     def _add_locked(self, found: GatherResult, free: list[Result]) -> None:
         for scan in self._plan.skip_locked_scans:
+            leave(self._database, self._plan.times)  # the client's search path may find another table
             table = self._plan.tables[scan.table].table
             for batch in self._batches(scan.table):
                 ctids = [

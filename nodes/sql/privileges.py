@@ -136,7 +136,7 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
     instead, because the database for tools has no rows to protect."""
     found, current = {each.name: each for each in past}, {each.first_id or each.id: each for each in today}
     for old in [] if is_for_tools else past:
-        if (privileges := _carried_back(old, current.get(old.first_id or old.id))) != old.privileges:
+        if (privileges := _privileges_for_past(old, current.get(old.first_id or old.id))) != old.privileges:
             found[old.name] = replace(old, privileges=privileges)
     for each in today:
         if each.name == ROLES_ENTRY or (each.kind == SCHEMA and each.local_name == PUBLIC_SCHEMA and not is_for_tools):
@@ -145,7 +145,7 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
     return list(found.values())
 
 
-def _carried_back(old: TableDef, new: TableDef | None) -> Privileges:
+def _privileges_for_past(old: TableDef, new: TableDef | None) -> Privileges:
     """Nobody can revoke anything on a dropped object, so only its owner keeps it. A view or a function may have shown
     more with its old definition, and a column's name may have meant another column."""
     then = old.privileges

@@ -38,6 +38,13 @@ def named_by(entries: Catalog, entry: TableDef) -> list[TableDef]:
     return entries.mentioned(names_in(entry.script)) if entry.kind in ROUTINES else []
 
 
+def may_undo_setting(entries: Catalog, routine: TableDef, setting: str) -> bool:
+    """Returns whether the routine has a SET clause for the setting, and may call `set_config` under it."""
+    if not re.search(rf'^ SET "?{re.escape(setting)}"? TO ', routine.script.partition("\nAS $")[0], re.M | re.I):
+        return False
+    return any("set_config" in names_in(each.script) for each in closure([routine], lambda it: named_by(entries, it)))
+
+
 def has_triggers(entries: Catalog, table: TableDef) -> bool:
     return entries.has_code and any(each.kind == TRIGGER for each in entries.parts(table))
 

@@ -30,6 +30,7 @@ SEARCH_CONFIGURATION, SEARCH_DICTIONARY = "text search configuration", "text sea
 IMPLICIT_KINDS = (EXTENSION, SEARCH_CONFIGURATION, SEARCH_DICTIONARY)  # a statement can use these without their names
 DATABASE, ROLE = "database", "role"
 SHARED_KINDS = (DATABASE, ROLE)  # these belong to the cluster, and every database sees them
+OBJECT_ID_TYPES = "reg(class|type|namespace|collation|config|dictionary|proc|procedure)"  # their values name entries
 IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
 
 SHARD_SLOTS = 1024

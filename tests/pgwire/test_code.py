@@ -74,6 +74,36 @@ INSERT INTO seen (who) VALUES ('next'); TRUNCATE seen RESTART IDENTITY; SELECT c
 DROP TABLE notes
 DROP ROLE visitor
 """
+HIDDEN_EFFECTS = """
+CREATE TABLE log (id SERIAL PRIMARY KEY, n INT)
+CREATE FUNCTION make() RETURNS void LANGUAGE plpgsql AS 'BEGIN CREATE TABLE made (); INSERT INTO log (n) SELECT 1; END'
+BEGIN; SELECT make(); SELECT count(*) FROM pg_class WHERE relname = 'made'; SELECT lastval()
+INSERT INTO log (n) VALUES (2); SELECT currval('log_id_seq'); COMMIT
+DO $$ BEGIN DROP TABLE made; INSERT INTO log (n) VALUES (3); END $$
+SELECT lastval()
+CREATE FUNCTION clear() RETURNS void LANGUAGE sql AS 'UPDATE log SET n = 0'
+BEGIN; DECLARE locked CURSOR FOR SELECT * FROM log FOR UPDATE; SELECT clear()
+FETCH ALL locked -- refused
+ROLLBACK; CREATE FUNCTION moved() RETURNS TEXT SET search_path = public RETURN set_config('search_path', 'a', true)
+SELECT moved() -- refused
+CREATE FUNCTION ring() RETURNS void LANGUAGE sql AS 'NOTIFY bell;'
+SELECT ring() -- refused
+CREATE FUNCTION one() RETURNS INT IMMUTABLE RETURN 1
+CREATE FUNCTION above(INT) RETURNS INT IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN $1 + one(); END'
+CREATE FUNCTION logged() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN UPDATE log SET n = NEW.m; RETURN NULL; END'
+CREATE TABLE computed (n INT, m INT GENERATED ALWAYS AS (above(n)) STORED)
+CREATE CONSTRAINT TRIGGER logged AFTER INSERT ON computed INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION logged()
+BEGIN; INSERT INTO computed VALUES (5); COMMIT; SELECT n FROM log
+"""
+NAMES = """
+CREATE SCHEMA a; CREATE TABLE "a.b" (f regproc, r regrole[]); CREATE FUNCTION named() RETURNS INT RETURN 1
+CREATE VIEW a.b AS SELECT 1 -- refused
+CREATE VIEW a.b AS TABLE "a.b" -- refused
+INSERT INTO "a.b" VALUES ('named', NULL) -- refused
+INSERT INTO "a.b" VALUES (NULL, '{postgres}') -- refused
+INSERT INTO "a.b" VALUES ('pi', '{pg_monitor}'); SELECT f::text FROM "a.b"
+CREATE VIEW no_routine AS SELECT begin atomic FROM (SELECT 1 AS begin) AS t; TABLE no_routine
+"""
 LOUD = """CREATE TABLE loud (n INT);
 CREATE FUNCTION shout() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     NOTIFY loud, 'heard';
@@ -90,6 +120,12 @@ FIELDS = ("severity", "sqlstate", "message_primary", "message_detail", "message_
 def test_sessions_get_the_answers_of_postgresql(server):
     with reference() as database:  # only version 18 fires a deferred trigger as the role that has caused it
         assert not (found := differences(server, database, SCRIPT)), found
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("script", [HIDDEN_EFFECTS, NAMES], ids=["hidden effects", "names"])
+def test_a_session_gets_the_right_answer_or_a_refusal(server, database, script):
+    assert not (found := differences(server, database, script)), found
 
 
 def messages(connection):

@@ -130,7 +130,10 @@ def test_a_write_that_overflows_takes_its_sequence_values_once(connection):
 
 def test_skip_locked_looks_at_any_number_of_rows_and_locks_only_those_that_it_returns(server, both):
     def take(connection, rest):
-        return sorted(id for (id,) in connection.execute(f"SELECT id FROM purchase {rest} FOR UPDATE SKIP LOCKED"))
+        connection.execute("SET LOCAL search_path = elsewhere")
+        return sorted(
+            id for (id,) in connection.execute(f"SELECT id FROM public.purchase {rest} FOR UPDATE SKIP LOCKED")
+        )
 
     first = both[0]
     with server.connect() as second, first.transaction(), second.transaction():

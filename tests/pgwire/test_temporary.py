@@ -11,7 +11,7 @@ from tests.pgwire.sessions import differences
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long
 from tests.support.waiting import eventually
-from txstore.protocol import temporary
+from txstore.protocol import ids, temporary
 
 SCRIPTS = {
     "shadowing": """
@@ -93,6 +93,14 @@ def test_a_temporary_table_is_private_and_ends_with_its_session(server: SqlServe
                 connection.execute(sql)
     with server.cluster.client() as client:
         eventually(lambda: all(temporary.schema_of(each.name) != schema for each in client.definitions()))
+
+
+@pytest.mark.long
+def test_a_session_with_a_temporary_schema_still_writes_in_one_round(connection) -> None:
+    connection.execute("CREATE TEMP TABLE quick (n int PRIMARY KEY)")
+    connection.execute("INSERT INTO quick VALUES (1)")
+    (id,) = connection.execute("SHOW txstore.last_transaction").fetchone()
+    assert ids.commit_group_of(ids.from_text(id)).startswith("s")  # steps would need a coordinator
 
 
 def test_explain_has_the_formats_of_postgresql(connection) -> None:

@@ -18,7 +18,7 @@ from txstore.server.backups.targets import Target
 pytestmark = pytest.mark.long
 
 SCHEMA = """CREATE EXTENSION citext
-CREATE FUNCTION helper(a text) RETURNS text IMMUTABLE RETURN a
+CREATE FUNCTION helper(a text) RETURNS text IMMUTABLE SECURITY DEFINER RETURN a
 CREATE FUNCTION folded(a text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT public.helper(a::public.citext)'
 CREATE TABLE words (word text)
 CREATE FUNCTION put() RETURNS void BEGIN ATOMIC END
@@ -48,6 +48,7 @@ def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_pa
         one.execute(sql, timeout=60)
     assert one.execute("TABLE other.kept", timeout=60).rows == [[1]]
     assert restore_from(client, archive, Target(table="words", database="one"), "words") == (1, 1)
+    assert one.execute("SELECT has_function_privilege('public', 'helper(text)', 'EXECUTE')").rows == [[False]]
     assert restore_from(client, archive, Target(database="one"), "two") == (2, 2)
 
 

@@ -12,7 +12,11 @@ from txstore.protocol import lexer
 
 CREATE, DROP, ALTER, RENAME, SET, COMMENT = "create", "drop", "alter", "rename", "set", "comment"
 _HEAD = re.compile(r"(create|drop|alter|comment on) database( |$)")
-_ALIASES = {"time zone": "timezone", "schema": "search_path", "names": "client_encoding", "xml option": "xmloption"}
+SETTING_ALIASES = {
+    "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
+    "session authorization": "session_authorization", "authorization": "session_authorization",
+    "schema": "search_path", "xml option": "xmloption",
+}  # fmt: skip
 _PATH_ITEM = re.compile(r'\s*+("(?:[^"]|"")*+"|[^\s,"][^\s,]*+)\s*+(?:,(?!\s*$)|$)')
 
 
@@ -107,7 +111,7 @@ class _Parser:
         return DatabaseCommand(SET, name, setting=setting, value=setting_text(setting, values))
 
     def _setting(self) -> str:
-        name = _ALIASES.get(self._take(*_ALIASES)) or self._name()
+        name = SETTING_ALIASES.get(self._take(*SETTING_ALIASES)) or self._name()
         while self._take("."):
             name += f".{self._name()}"
         return name.lower()

@@ -8,6 +8,8 @@
 | LOCK, XACT_LOCK | the advisory lock's key  | SHARED or EXCLUSIVE            |
 | UNLOCK          | that key, or "" for all  | the same                       |
 | DEFERS          | ""                       | None: triggers wait for COMMIT |
+| WROTE_ROWS      | ""                       | None: a SELECT has written     |
+| CHANGED_SCHEMA  | ""                       | None: code has run DDL         |
 
 Some effects outlast a failure, so an error has them in its detail EFFECTS. If it also has NEEDS_LOCK, the statement has
 stopped at an advisory lock, and has done nothing yet. Its session then takes that lock, and sends it again.
@@ -20,7 +22,7 @@ from typing import NamedTuple
 
 NOTIFY, SET, SET_LOCAL, NEXTVAL, SETVAL = "notify", "set", "set local", "nextval", "setval"
 LOCK, XACT_LOCK, UNLOCK = "lock", "xact lock", "unlock"
-DEFERS = "defers"
+DEFERS, WROTE_ROWS, CHANGED_SCHEMA = "defers", "wrote rows", "changed schema"
 SHARED, EXCLUSIVE = "shared", "exclusive"
 WAIT_FOR_LOCK, TRY_LOCK = "wait", "try"  # the kinds of the effect in NEEDS_LOCK
 

@@ -10,6 +10,7 @@ from txstore.errors import TooLarge
 
 LONG_STRING = 2_000  # characters
 
+_CREATES_ROUTINE = re.compile("create (or replace )?(function|procedure)")
 _TOKEN = re.compile(
     r"""\ ?(?:\s++|--[^\r\n]*+|(?P<comment>/\*)|(?P<token>[eE]'(?:[^'\\]++|\\.|'')*+'?|(?:'[^']*+'?)++
     |(?:"[^"]*+"?)++|(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)|::|[:$]?\w[\w$]*+|.))""",
@@ -69,7 +70,8 @@ def statement_ends(tokens: list[Token]) -> list[int]:
     for at in [at for at, token in enumerate(tokens) if token.text in (";", "atomic", "end")]:
         before, text = tokens[at - 1].text, tokens[at].text
         if (before, text) == ("begin", "atomic"):
-            is_in_body = tokens[ends[-1] + 1 if ends else 0].text == "create"
+            head = tokens[(start := ends[-1] + 1 if ends else 0) : start + 4]
+            is_in_body = _CREATES_ROUTINE.match(" ".join([each.text for each in head])) is not None
         elif text == "end" and before in (";", "atomic"):
             is_in_body = False
         elif text == ";" and not is_in_body:

@@ -27,7 +27,7 @@ from nodes.sql.gather.steps import NewRows
 from nodes.sql.plan import BLOCK, TriggerEvent
 from nodes.sql.schema import SKIP_LOCKED
 from txstore.errors import BadRequest, TooLarge
-from txstore.protocol.effects import DEFERS, NEXTVAL, NOTIFY, SETVAL, Effect
+from txstore.protocol.effects import DEFERS, NEXTVAL, NOTIFY, SETVAL, WROTE_ROWS, Effect
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, WRITES
 from txstore.protocol.roles import ADMIN
 
@@ -142,6 +142,8 @@ class CodeExecutor(SpillingExecutor):
         if run.events and isinstance(access, LockingAccess):
             access.defer_events(run.events, self._gathered)
             found.effects.append(Effect(DEFERS, "", None))
+        if self._plan.written and self._bound.kind == "select":
+            found.effects.append(Effect(WROTE_ROWS, "", None))
         self.replay = run.replay
         found.result = extended(found.result, run.notices, []) if run.notices else found.result
         return found

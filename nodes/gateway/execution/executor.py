@@ -26,6 +26,7 @@ from nodes.gateway.execution.code import CodeExecutor
 from nodes.gateway.execution.effects import (
     add_sequence_effects,
     emptying_statements,
+    extended,
     has_last_writes,
     notifying_statements,
 )
@@ -37,7 +38,7 @@ from nodes.postgres.replay import Replayed
 from nodes.sql.plan import CALL, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large
 from txstore.errors import BadRequest, LockLost, NotSupported, StoreError, TooLarge
-from txstore.protocol.effects import NEEDS_LOCK
+from txstore.protocol.effects import NEEDS_LOCK, Effect
 from txstore.protocol.requests import WRITES, Result, Results, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -48,7 +49,7 @@ _PROBE, _SEARCH_SNAPSHOT, _LOCK_RANGES = range(3)
 _TRIGGERS_SAVEPOINT = "triggers".ljust(64)  # no client can use so long a name
 MAX_FIRED_NOTICES = 1_000
 
-Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[None]]  # see replay.py
+Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]]  # see replay.py
 
 
 class Executor:
@@ -200,7 +201,8 @@ class Executor:
             failure = error
         else:
             if replay is not None and self._recorded:
-                await replay(statements[0], self._recorded, now_us, self._deadline)
+                effects = await replay(statements[0], self._recorded, now_us, self._deadline)
+                return [extended(results[0], [], effects if statements[0].session else [])]
             return results
         if NEEDS_LOCK in failure.info.detail:  # the holder of that lock may need the same rows
             await access.release_statement(self._deadline)

@@ -16,7 +16,7 @@ from nodes.postgres.replay import Replayed
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
 from txstore.protocol.classifier import DDL
-from txstore.protocol.effects import NEEDS_LOCK
+from txstore.protocol.effects import CHANGED_SCHEMA, DEFERS, NEEDS_LOCK, NEXTVAL, NOTIFY, SETVAL, Effect
 from txstore.protocol.requests import Statement
 
 MAX_GRANTS = 100  # in one change
@@ -25,11 +25,26 @@ _OF_OWN_TEXT = ("position", NEEDS_LOCK)  # these details of an error would be wr
 
 async def replay(
     begin_ddl: Callable[[], TransactionalDdl], statement: Statement, steps: list[Replayed], now_us: int, deadline: int
-) -> None:
-    """After an error, the transaction must go back to a savepoint."""
+) -> list[Effect]:
+    """Returns the effects for the session that the code's own run has left out. After an error, the transaction must go
+    back to a savepoint."""
     ddl = begin_ddl()
+    access, earlier = ddl.access, ddl.access.effects
+    session_commits = access.returns_effects and bool(statement.session)
+    kinds = [NEXTVAL, SETVAL, NOTIFY, DEFERS] if session_commits else [NEXTVAL, SETVAL]
+    access.returns_effects = False  # each step must see the effects of those before it
+    try:
+        await _run_steps(ddl, statement, steps, now_us, deadline)
+        return [Effect(CHANGED_SCHEMA, "", None), *[each for each in access.effects if each.kind in kinds]]
+    finally:
+        if session_commits:  # they would override what the session sends with its later statements
+            access.effects = earlier
+
+
+async def _run_steps(
+    ddl: TransactionalDdl, statement: Statement, steps: list[Replayed], now_us: int, deadline: int
+) -> None:
     access, executor = ddl.access, Executor(ddl.gateway, ddl.access, ddl.user, deadline)
-    access.returns_effects = False  # the results of the replay do not reach the session
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
     plain.is_internal = plain.appends_timestamp = False
     try:

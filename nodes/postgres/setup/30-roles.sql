@@ -39,11 +39,11 @@ END $$;
 
 -- Until the rollback, the role may become the owner of anything, as if a superuser asked. Normally it needs CREATE on
 -- the schema. The made-up grantor keeps two workers from waiting for each other.
-CREATE PROCEDURE pg_catalog.txstore_let_own(heir name, admin oid) SECURITY DEFINER LANGUAGE sql
+CREATE PROCEDURE pg_catalog.txstore_let_own(new_owner name, admin oid) SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS $$
     INSERT INTO pg_auth_members SELECT pg_nextoid('pg_auth_members', 'oid', 'pg_auth_members_oid_index'), admin, oid,
         txstore_real_pg_backend_pid(), false, true, false
-    FROM pg_authid WHERE rolname = heir AND NOT pg_has_role(oid, admin, 'USAGE') $$;
+    FROM pg_authid WHERE rolname = new_owner AND NOT pg_has_role(oid, admin, 'USAGE') $$;
 
 -- Says where the catalogs have the owner and the privileges of each kind of entry.
 CREATE FUNCTION pg_catalog.txstore_class(kind text, OUT class regclass, OUT prefix text)

@@ -155,9 +155,9 @@ CREATE PROCEDURE pg_catalog.txstore_stand_in(id oid) SECURITY DEFINER LANGUAGE p
 END $$;
 
 -- Makes captured events pending again, for stand-ins. Each row is inserted, updated and deleted, and one of these counts.
--- PostgreSQL will run the function as the role that has done that.
+-- PostgreSQL will run the function as the role that has done that. Generated columns need the search path of loading.
 CREATE PROCEDURE pg_catalog.txstore_queue_events(ids oid[], events json) LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$
+    SET search_path = public AS $$
 DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE oid = ANY(ids));
     rules oid[] := ARRAY(SELECT oid FROM pg_constraint WHERE oid = ANY(txstore_rules(tables, '{}')) AND contype <> 'n');
     id oid; e record; place tid; marking text := 'SET LOCAL txstore.event = %s'; BEGIN

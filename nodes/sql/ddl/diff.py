@@ -21,9 +21,8 @@ from txstore.protocol.classifier import is_refresh, is_truncate
 
 Objects = dict[str, PgObject]  # by their ids in the embedded database
 
-_NAMES_OBJECTS = re.compile(
-    r"'::reg(class|type|namespace|collation|config|dictionary)\[\]"
-)  # PostgreSQL does not record what such a value needs
+# PostgreSQL does not record what such a value needs.
+_NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _NEVER_COMPUTED_WITH = (schema.TABLE, schema.VIEW, schema.INDEX, schema.SEQUENCE, schema.FOREIGN_KEY, schema.TRIGGER)
 
@@ -71,6 +70,7 @@ class SchemaDiff:
         self.constrained = self._users(lambda old, new: not set(old.constraints).issuperset(new.constraints))
         self.copied: list[str] = []
         self.truncates = _truncates(self.statements) or all(map(is_refresh, self.statements))
+        _refuse_same_names(entries, self._described, self.after)
         _refuse_mixed_lifetimes(self.before, self.after)
         _refuse_unsupported(self.after, self.after if self._is_restore else self.before)
         _refuse_changed_search(self.before, self.after)
@@ -350,6 +350,13 @@ def _refuse_changed_search(before: Objects, after: Objects) -> None:
                     raise NotSupported(f'changing a {old.kind} that "{each.short_name}" uses: create a new one')
 
 
+def _refuse_same_names(entries: Catalog, described: set[str], after: Objects) -> None:
+    """PostgreSQL tells the table "a.b" from the table b of the schema a, but their entries would have one name."""
+    names = {each.name for each in after.values()}
+    if len(names) < len(after) or any(map(entries.table, names - described)):
+        raise NotSupported('two objects whose full names read alike, such as "a.b" and a.b: choose another name')
+
+
 def _refuse_mixed_lifetimes(before: Objects, after: Objects) -> None:
     """Nothing that lasts may need a temporary object, which backups leave out."""
     for id, each in after.items():
@@ -401,8 +408,6 @@ def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:
             and relations.intersection(each.dependency_names)
         ):  # stored values could not follow
             raise NotSupported("the row type of a table or a view as the type of a column: use CREATE TYPE")
-    if len({each.name for each in objects.values()}) < len(objects):
-        raise BadRequest("two objects would have the same name, because one has a dot in it", sqlstate="42P07")
     try:  # the embedded database could not create such objects again
         TopologicalSorter({each.name: each.dependency_names for each in objects.values()}).prepare()
     except CycleError as error:

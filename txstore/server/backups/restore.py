@@ -81,6 +81,7 @@ def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_u
 def _renamed_table(saved: Database, present: dict[str, Database], table: str, new_name: str) -> Database:
     """Returns the objects that the cluster lacks, and the entry if it lacks the database too."""
     own, shared = renaming.rename(saved.objects, table, new_name)
+    shared = list(map(schema.closed_to_public, shared))
     if saved.name not in present:
         return saved._replace(objects=own + shared)
     existing = {each.name: each for each in present[saved.name].objects}

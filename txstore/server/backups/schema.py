@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterable
 from graphlib import TopologicalSorter
 
+from msgspec.structs import replace
 from psycopg.sql import Identifier
 
 from txstore.protocol import temporary
@@ -85,6 +86,13 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
     words = {"public", *_WORD.findall(caller.script.lower())}
     named = [it for it in definitions if words.issuperset(_WORD.findall(it.sql_name.partition("(")[0].lower()))]
     return [it for it in named if it.kind.startswith(_COMPUTING)] + [it for it in definitions if it.kind == "extension"]
+
+
+def closed_to_public(each: SchemaObject) -> SchemaObject:
+    """A SECURITY DEFINER function that is restored without its owner runs as `postgres`, so PUBLIC must not call it."""
+    if each.kind != FUNCTION or "SECURITY DEFINER" not in each.script:
+        return each
+    return replace(each, script=f"{each.script}; REVOKE ALL ON FUNCTION {each.sql_name} FROM PUBLIC")
 
 
 def catalog_after(

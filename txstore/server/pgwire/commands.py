@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import DDL, READ, UTILITY, classify, creates_temporary, locks_rows
-from txstore.protocol.database_commands import setting_text
+from txstore.protocol.database_commands import SETTING_ALIASES, setting_text
 from txstore.protocol.lexer import Token, is_long_string, name, split_statements, tokenize
 from txstore.server.pgwire.errors import sql_error
 
@@ -34,11 +34,6 @@ _STRING = re.compile(
     r"'(?P<plain>(?:[^']++|'')*+)'|[eE]'(?P<escaped>(?:[^'\\]++|\\.|'')*+)'|(?P<tag>\$\w{0,63}\$)(?P<raw>.*)(?P=tag)",
     re.S,
 )
-_SETTING_ALIASES = {
-    "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
-    "session authorization": "session_authorization", "authorization": "session_authorization",
-    "schema": "search_path", "xml option": "xmloption",
-}  # fmt: skip
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
 _CATALOG = re.compile(r"pg_(?!c_utf8)|information_schema|regclass|regtype|_description", re.I)
 _CONCURRENT = frozenset((kind, "concurrently") for kind in ("index", "table"))
@@ -278,8 +273,8 @@ class TokenStream:
         return None if self.take("null") else self.name()
 
     def setting_name(self) -> str:
-        if phrase := self.take(*_SETTING_ALIASES):
-            return _SETTING_ALIASES[phrase]
+        if phrase := self.take(*SETTING_ALIASES):
+            return SETTING_ALIASES[phrase]
         name = self.name()
         while self.take("."):
             name += f".{self.name()}"

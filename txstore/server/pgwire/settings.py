@@ -209,7 +209,7 @@ class SessionSettings:
         self.context = StatementContext(
             role="" if self["role"] == "none" else self["role"],
             thresholds=tuple([(name, self[name]) for name in TRIGRAM_THRESHOLDS if name in self._values]),
-            checks_bodies=self["check_function_bodies"].lower() not in ("off", "false", "no", "0"),
+            checks_bodies=self["check_function_bodies"] == "on",
             database=self._database.name,
             namespace=self._database.namespace,
             search_path=temporary.on_path(self._temp_schema, _schemas(self["search_path"], self.current_user)),

@@ -178,7 +178,6 @@ class TransactionManager:
         block = None if is_autocommit and not self.has_begun else self.current_block()
         if block is not None:
             block.has_queried = True
-            block.has_changed_schema |= command.tag == "DO"
         if command.kind == DDL:
             return await self._change_schema(block, command, params)
         statement = self._statement(command, params)
@@ -270,15 +269,22 @@ class TransactionManager:
                 effects.record_sequence(self.sequences, each)
                 if len(self.sequences) > MAX_SEQUENCES:
                     del self.sequences[next(iter(self.sequences))]
-            elif each.kind == effects.DEFERS:
-                if self.block is not None and self.block.txn is not None:
-                    self.block.has_deferred_triggers = True
+            elif each.kind in (effects.DEFERS, effects.WROTE_ROWS, effects.CHANGED_SCHEMA):
+                self._apply_to_block(each.kind)
             elif each.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):
                 self.locks.count(each)
                 if command.kind != READ:
                     self.locks.keep_for_transaction()
             else:
                 await self._apply_to_session(command, each)
+
+    def _apply_to_block(self, kind: str) -> None:
+        """Notes a write of a function or a trigger, which the statement's text does not show."""
+        if (block := self.block) is not None and block.txn is not None:
+            block.has_deferred_triggers |= kind == effects.DEFERS
+            block.has_changed_schema |= kind == effects.CHANGED_SCHEMA
+            self.write_count += 1
+            self.locks.keep_for_transaction()
 
     async def _apply_to_session(self, command: SqlCommand, effect: Effect) -> None:
         """The session has limits that the embedded PostgreSQL does not check."""
