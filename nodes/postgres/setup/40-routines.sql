@@ -165,7 +165,8 @@ DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE
     CALL txstore_mute(tables, true);
     FOREACH id IN ARRAY ids LOOP CALL txstore_stand_in(id); END LOOP;
     CALL txstore_open_tables(tables, true);
-    FOR e IN SELECT t.oid, tgrelid::regclass AS target, j ->> 1 AS role, j ->> 2 AS old, j ->> 3 AS new, (
+    FOR e IN SELECT t.oid, (pg_identify_object('pg_class'::regclass, tgrelid, 0)).identity AS target,  -- with its schema
+            j ->> 1 AS role, j ->> 2 AS old, j ->> 3 AS new, (
             SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
             WHERE attrelid = tgrelid AND attnum > 0 AND NOT attisdropped AND attgenerated = '') AS columns
         FROM json_array_elements(events) WITH ORDINALITY AS a (j, n) JOIN pg_trigger AS t ON t.oid = (j ->> 0)::oid ORDER BY n
