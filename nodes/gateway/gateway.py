@@ -88,6 +88,7 @@ class Gateway(Services):
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
         self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
         self.snapshots = SnapshotRegistry(host)
+        self.footprints = {}
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.interactive = InteractiveTxns(self)

@@ -20,7 +20,7 @@ from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls, with_type_names
 from nodes.sql import routines, text, tree
 from nodes.sql.catalog import Catalog, closure
-from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, uses_index, without_ddl
+from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, certain_draws, uses_index, without_ddl
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
@@ -34,6 +34,7 @@ from nodes.sql.schema import (
     DOMAIN,
     EXTENSION,
     SEARCH_CONFIGURATION,
+    SEQUENCE,
     TABLE,
     TRIGGER,
     TYPE,
@@ -171,14 +172,27 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     context = context_of_block(database, sql) if plan.kind == BLOCK else database.context
     gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
     GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
+    gathered.sequences = _certain_draws(database, query)
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
     used = [*filter(None, map(database.entry_of, sorted(ids))), *[each.table for each in gathered.tables]]
+    used += [each for each, _ in gathered.sequences]
     plan.entries = list(dict.fromkeys([(each.name, each.id, each.version) for each in used]))
     plan.changed = [] if plan.is_explained else [each.name for each in targets]
     plan.gathered, plan.catalog = gathered, database.entries.version
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, set(), query)
     return plan
+
+
+def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableDef, int]]:
+    """An INSERT of one row needs no run to count its values. Other roles need one that checks their privileges."""
+    if query["commandType"] != INSERT or not database.is_admin:
+        return []
+    if query["jointree"]["fromlist"] or query["jointree"]["quals"]:
+        return []
+    ids = certain_draws([each["expr"] for each in query["targetList"] or ()], database)
+    found = [(database.entry_of(id), ids.count(id)) for id in dict.fromkeys(ids)]
+    return [(without_ddl(each), count) for each, count in found if each and each.kind == SEQUENCE]
 
 
 def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:

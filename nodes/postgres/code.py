@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import re
 import time
+from functools import lru_cache
 from typing import Any, ClassVar, cast
 
 import msgspec
+import xxhash
 from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
@@ -19,15 +21,15 @@ from nodes.postgres.analysis import refuse_physical
 from nodes.postgres.bodies import is_recorded
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql, leave_sql
-from nodes.postgres.database import EmbeddedDatabase
-from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes
+from nodes.postgres.database import MAX_DEAD_ROWS, EmbeddedDatabase
+from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes, read_sequences
 from nodes.postgres.nested_privileges import NestedPrivileges
 from nodes.postgres.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, EventRecorder, Recorder
 from nodes.postgres.replay import Replayed, ReplayRecorder
 from nodes.postgres.sandbox import Sandbox, relations_in
 from nodes.postgres.spilled import EvaluateSpilled, SpilledEvaluation
 from nodes.postgres.worker import with_database
-from nodes.sql import routines, text, tree
+from nodes.sql import routines, sequences, text, tree
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.constraints import is_deferred, sides_of
 from nodes.sql.gather.indexes import detail_of
@@ -37,19 +39,28 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import GatherPlan, Scan, TriggerEvent
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import DEFERRABLE, DEFERRED, IMMEDIATE, ROUTINES, SEQUENCE, TRIGGER, VIEW, TableDef
+from nodes.sql.schema import DEFERRABLE, DEFERRED, IMMEDIATE, ROUTINES, SEQUENCE, TABLE, VIEW, SequenceState, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import SET, SET_LOCAL
 from txstore.protocol.limits import MAX_ROW_BYTES
 
 MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
+MAX_CACHED_CHARACTERS = 100_000  # of a plan
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 _COMPUTES_NAME = re.compile(
     r"\b(?:nextval|setval|currval|set_config)\s*\(\s*+(?!'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
 )
 _REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')
+
+
+class Footprint(msgspec.Struct, array_like=True, frozen=True):
+    """Names the tables that a statement has written, and the sequences from which it has drawn. The first run of its
+    next execution expects these, instead of only finding them. A wrong guess only costs time."""
+
+    written: list[str]
+    sequences: list[str]
 
 
 class Discovery(msgspec.Struct, array_like=True):
@@ -68,6 +79,16 @@ class Discovery(msgspec.Struct, array_like=True):
     reads_whole_tables: bool = False
     is_replayed: bool = False  # the last run has changed the schema
     has_run_ddl: bool = False  # any run has; DDL must not meet the CHECKs that report rows
+    footprint: Footprint | None = None  # for the first run
+    drawn: set[int] = set()  # the ids of the sequences whose values are no longer arbitrary
+    is_bulk: bool = False  # a run has written many rows, or run many statements
+    needs_details: bool = False  # without the report of each row and each execution, more rows would be read
+    has_overflowed: bool = False  # these reports were too many
+
+    @property
+    def omits_details(self) -> bool:
+        """Returns whether PostgreSQL may reuse its plans, and need not report the rows that it writes."""
+        return self.has_overflowed or (self.is_bulk and not self.needs_details)
 
 
 class CodeResult(msgspec.Struct, array_like=True):
@@ -86,6 +107,9 @@ class CodeResult(msgspec.Struct, array_like=True):
     events: list[TriggerEvent] = []
     replay: list[Replayed] = []
     notices: list[dict[str, str]] = []
+    footprint: Footprint | None = None
+    seq_starts: list[SequenceState] = []  # the states before the run
+    lacks_changes: bool = False  # it could not count, so its tables were not compared
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
@@ -102,16 +126,36 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context)
 
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
-        run = _SpilledRun(database, self.task) if self.is_spilled else _Run(database, self.task.work)
-        return run.discover(replace(self.discovery), self.is_spilled)
+        work, footprint = self.task.work, self.discovery.footprint
+        work = work if footprint is None else _expecting(database, work, footprint)
+        run = _SpilledRun(database, self.task) if self.is_spilled else _Run(database, work)
+        whole = {at for at, names in enumerate(self.task.files) if names}
+        return run.discover(replace(self.discovery, footprint=None), self.is_spilled, whole)
+
+
+def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Footprint) -> EvaluateGathered:
+    """Extends the task of a first run, which has no rows."""
+    known, plan = database.entries, work.gathered.plan
+    names = [*[plan.tables[at].table.name for at in plan.written], *footprint.written]
+    planner = NestedPlanner(plan, known, database.entry_of, database)
+    planner.write_to([each for each in map(known.table, names) if each and each.kind == TABLE])
+    drawn = [without_ddl(each) for each in map(known.table, footprint.sequences) if each and each.kind == SEQUENCE]
+    drawn = [each for each in drawn if all(each.id != other.id for other, _ in plan.sequences)]
+    plan = replace(planner.plan, sequences=plan.sequences + [(each, -1) for each in drawn])
+    used = [(each.name, each.id, each.version) for each in [*[each.table for each in plan.tables], *drawn]]
+    gathered = replace(work.gathered, plan=plan, entries=list(dict.fromkeys(work.gathered.entries + used)))
+    fraction = xxhash.xxh3_64_intdigest(work.seed) / 2**64
+    starts = [SequenceState(sequences.arbitrary_value(each, fraction), False) for each in drawn]
+    return replace(work, gathered=gathered, rows=[[] for _ in plan.tables], seq_states=work.seq_states + starts)
 
 
 class _Run(Evaluation):
     _locked_ids: list[str] | None = None  # until the statement has run
 
-    def discover(self, discovery: Discovery, is_spilled: bool) -> CodeResult:
+    def discover(self, discovery: Discovery, is_spilled: bool, whole: set[int]) -> CodeResult:
+        """It has all rows of the tables at the positions `whole`."""
         database, plan = self._database, self._plan
-        self._discovery = discovery
+        self._discovery, self._is_spilled = discovery, is_spilled
         self._is_large = is_spilled or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
@@ -122,9 +166,13 @@ class _Run(Evaluation):
         database.recompile()
         self._recorder = Recorder()
         outcome.found = self.run()
-        outcome.notices = self._recorder.notices
+        outcome.notices, outcome.seq_starts = self._recorder.notices, self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
-            _Dependencies(database, self._work, self._recorder, outcome, self._code).add(self._locked_ids, self._before)
+            dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code)
+            dependencies.add(self._locked_ids, self._before, whole)
+            if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
+                written = [plan.tables[at].table.name for at in plan.written]
+                outcome.footprint = Footprint(written, [each.name for each, count in plan.sequences if count])
         return outcome
 
     # -- before the statement
@@ -148,8 +196,10 @@ class _Run(Evaluation):
             self._recorder = ReplayRecorder(database, self._discovery.is_replayed, self._is_large or any(self._rows))
         # Without indexes, plans tell their rows more exactly. But a query of information_schema can take seconds.
         self._uses_indexes = self._is_large or (may_change and database.reads_catalogs(words | in_text, []))
+        self._uses_indexes |= self._discovery.is_bulk and self._discovery.needs_details
         is_open = may_change or database.reads_catalogs(words, reached)
         is_open = is_open or any(map(_COMPUTES_NAME.search, [self._plan.sql, *[each.script for each in self._code]]))
+        self._may_use_any_entry = is_open
         database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if is_open else ())])
         self._ids = {each.name: id for id, each in database.objects().items()}
         self._deferred, self._immediate = self._constraint_triggers()
@@ -162,7 +212,7 @@ class _Run(Evaluation):
         """Returns the ids of the deferrable triggers that are deferred now, and those of the others."""
         database, discovery = self._database, self._discovery
         parts = [part for at in self._plan.written for part in database.entries.parts(self._plan.tables[at].table)]
-        names = {self._ids[each.name]: each.name for each in parts if each.kind == TRIGGER}
+        names = {self._ids[each.name]: each.name for each in parts if each.script.startswith("CREATE CONSTRAINT")}
         query = f"SELECT oid, tginitdeferred FROM pg_trigger WHERE tgdeferrable AND oid = ANY({_ids(list(names))})"
         fired, deferred, immediate = {each.trigger for each in discovery.events}, list[str](), list[str]()
         for id, initially in database.connection.rows(query) if names else ():
@@ -173,7 +223,7 @@ class _Run(Evaluation):
     def _begin_sql(self) -> str:
         """A CHECK sees each row that the statement tries to write, before the indexes do."""
         script = [super()._begin_sql()]
-        for at in () if self._discovery.has_run_ddl else self._plan.written:
+        for at in () if self._discovery.has_run_ddl or self._discovery.omits_details else self._plan.written:
             report = f"txstore_version({at}, ROW({', '.join(_reported_items(self._plan, at))}))"
             check = f"CASE txstore_real_current_setting('debug_print_plan') WHEN 'on' THEN {report} END"
             table = self._plan.tables[at].table
@@ -219,7 +269,10 @@ class _Run(Evaluation):
         sql = self._firing_sql() if discovery.events else sql
         free = self._select_all(list(discovery.peeked), "")
         settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._uses_indexes else ["indexscan"]))}
-        settings |= {"debug_print_plan": "on", "plan_cache_mode": "force_custom_plan"}
+        reuses_plans = discovery.omits_details and not isinstance(self._recorder, ReplayRecorder)
+        settings |= {"debug_print_plan": "on", "plan_cache_mode": "auto" if reuses_plans else "force_custom_plan"}
+        if reuses_plans and self._uses_indexes:  # a table may grow long after its plan was made
+            settings["enable_seqscan"] = "off"
         settings |= {"statement_timeout": str(discovery.timeout_ms)}
         script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
         if isinstance(self._recorder, ReplayRecorder):
@@ -268,7 +321,24 @@ class _Run(Evaluation):
             if candidates:
                 self._discovery.peeked[at] = scan, [rows.pack(list(candidates.values()))]
 
+    def _cannot_count(self) -> bool:
+        """Returns whether the run has used an unknown sequence, or has large changes with arbitrary values."""
+        plan, drawn = self._plan, self._discovery.drawn
+        used = filter(None, map(self._database.entry_of, self._locked_ids or ()))
+        if {each.id for each in used if each.kind == SEQUENCE} - {each.id for each, _ in plan.sequences}:
+            return True
+        if not plan.sequences or plan.sets_sequences or not (self._is_spilled or self._recorder.is_bulk):
+            return False
+        ends = read_sequences(self._database, [each for each, _ in plan.sequences])
+        return any(
+            count and each.id not in drawn and end and sequences.distance(each, start, end) > 0
+            for (each, count), start, end in zip(plan.sequences, self._work.seq_states, ends, strict=True)
+        )
+
     def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
+        if self._cannot_count():
+            self._outcome.lacks_changes = True
+            return
         for each in () if self._work.gathered.is_restore else self._written:
             loader.refuse_unstable(self._database, each.table)
         super()._add_changes(found, before)
@@ -295,8 +365,12 @@ class _Run(Evaluation):
         for each in self._discovery.events:
             name = self._database.entries.by_name[each.table].sql_name
             filled[name] = filled.get(name, 0) + 2
+        # The reports tell the number of new rows even if the run has failed, which spares it a VACUUM.
+        versions, discovery = self._recorder.versions, self._discovery
+        is_counted = versions is not None and not discovery.omits_details and not discovery.has_run_ddl
         for at in self._plan.written:
-            filled[self._plan.tables[at].table.sql_name] += len(self._recorder.versions or ())
+            count = [table for table, _ in versions or ()].count(str(at))
+            filled[self._plan.tables[at].table.sql_name] += count - self._added if is_counted else MAX_DEAD_ROWS
         self._database.count_dead_entries(len(self._plan.written) + 10 * self._recorder.changes_schema)
         if self._recorder.changes_schema:
             self._database.forget_types()
@@ -325,7 +399,7 @@ class _Dependencies:
         scripts = [self._plan.sql, *[each.script for each in code]]
         self._catches = any(routines.may_catch_violations(database.entries, each) for each in scripts)
 
-    def add(self, locked_ids: list[str], before: list[Result]) -> None:
+    def add(self, locked_ids: list[str], before: list[Result], whole: set[int]) -> None:
         planner, outcome, discovery = self._planner, self._outcome, self._discovery
         assumed = _assumptions(self._plan, discovery)
         statements, versions = self._permitted(self._statements()), self._versions()
@@ -338,13 +412,33 @@ class _Dependencies:
         self._add_sequences(locked_ids)
         discovery.exact_keys = discovery.exact_keys | self._exact_keys()
         discovery.is_replayed = self._recorder.changes_schema
-        self._add_conflicts(versions, before)
+        needs_details = self._needs_details(whole)
+        self._add_conflicts(None if self._recorder.is_bulk and not needs_details else versions, before)
         discovery.has_run_ddl |= discovery.is_replayed
         outcome.plan, outcome.is_complete = planner.plan, assumed == _assumptions(planner.plan, discovery)
         writes = [bool(each["resultRelations"] or each["rowMarks"]) for each, _ in statements]
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
-        outcome.writes_at_once, discovery.known = writes[0] if writes else discovery.is_replayed, planner.known
+        outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
+        if needs_details and discovery.omits_details and not discovery.has_overflowed:  # the next run will have them
+            outcome.plan, outcome.is_complete = replace(outcome.plan, scans=[], rounds=[]), False
+            outcome.found.dependent_reads, outcome.found.needed_tables = [], set()
+        else:
+            discovery.known = planner.known
+        discovery.is_bulk |= self._recorder.is_bulk
+        discovery.needs_details |= needs_details and discovery.is_bulk
+        discovery.has_overflowed |= self._recorder.has_overflowed
         self._add_entries()
+
+    def _needs_details(self, whole: set[int]) -> bool:
+        recorder, planner = self._recorder, self._planner
+        if recorder.has_generic_scans or recorder.repeats_scans or planner.joins_written_rows:
+            return True
+        return bool(self._discovery.exact_keys) or not whole.issuperset(self._conflicting_tables())
+
+    def _conflicting_tables(self) -> list[int]:
+        """Returns the written tables for which it is not enough that the engine refuses duplicates at the end."""
+        resolves = self._catches or self._planner.has_upserts
+        return [at for at, operations in self._planner.operations.items() if resolves or operations != {INSERT}]
 
     def _statements(self) -> list[tuple[Node, Executions]]:
         """Nothing is read or locked for a statement that PostgreSQL has planned, and then denied."""
@@ -355,7 +449,7 @@ class _Dependencies:
             used = filter(None, map(database.entry_of, relations_in(plans[-1][0])))
             if error.message in [f"permission denied for {each.kind} {each.short_name}" for each in used]:
                 plans.pop()
-        return [(tree.parse(printed, is_wrapped=False), executions) for printed, executions in plans]
+        return [(_parsed(printed), executions) for printed, executions in plans]
 
     def _permitted(self, statements: list[tuple[Node, Executions]]) -> list[tuple[Node, Executions]]:
         if self._database.is_admin:
@@ -366,7 +460,7 @@ class _Dependencies:
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
         """Returns None if they are unknown. A row may be unreadable, because it has not passed all checks yet."""
-        reported, found = self._recorder.versions, {}
+        reported, found = None if self._discovery.omits_details else self._recorder.versions, {}
         if reported is None or self._discovery.has_run_ddl or self._discovery.reads_whole_tables:
             return None
         for at in self._plan.written:
@@ -385,8 +479,9 @@ class _Dependencies:
         used = [without_ddl(each) for id in locked_ids if (each := database.entry_of(id)) and each.kind == SEQUENCE]
         samples = any(database.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
         sampled = [*self._planner.sampled.values(), *(used if samples or self._recorder.changes_schema else ())]
+        used = [each for each in used if not any(count and each.id == it.id for it, count in plan.sequences)]
         counts = dict.fromkeys([*plan.sequences, *[(each, 0) for each in sampled], *[(each, -1) for each in used]])
-        plan.sequences = sorted(counts, key=lambda each: -each[1])
+        plan.sequences = sorted(counts, key=lambda each: each[1] != 0)
         plan.sets_sequences |= bool(functions & SETVAL)
         if plan.sets_sequences and functions & NEXTVAL and not self._recorder.changes_schema:
             raise NotSupported("setval and nextval in one statement")
@@ -404,10 +499,9 @@ class _Dependencies:
     def _add_conflicts(self, versions: dict[int, list[loader.FetchedRow]] | None, before: list[Result]) -> None:
         """No plan shows the rows that a unique index would find."""
         planner, found, context = self._planner, self._outcome.found, self._work.context
-        if versions is None:  # the engine refuses the duplicates that remain at the end
-            for at, operations in planner.operations.items():
-                if self._catches or planner.has_upserts or operations != {INSERT}:
-                    planner.add_table(at)
+        if versions is None:
+            for at in self._conflicting_tables():
+                planner.add_table(at)
             return
         plan, plans = replace(self._plan, resolves_conflicts=True), list[ReadPlan]()
         for number, (at, new) in enumerate(versions.items()):
@@ -430,6 +524,18 @@ class _Dependencies:
         for each in [each for each in used if each.name.startswith(RESERVED_PREFIX)]:
             raise BadRequest(f"permission denied for table {each.name}", sqlstate="42501")
         outcome.entries = list(dict.fromkeys(outcome.entries + [(e.name, e.id, e.version) for e in used + self._code]))
+
+
+def _parsed(plan: str) -> Node:
+    """The same plans return in each run. The planner changes its tree, so the cache has them encoded."""
+    is_small = len(plan) <= MAX_CACHED_CHARACTERS
+    found: Node = msgspec.msgpack.decode(_encoded(plan)) if is_small else tree.parse(plan, is_wrapped=False)
+    return found
+
+
+@lru_cache(maxsize=128)
+def _encoded(plan: str) -> bytes:
+    return msgspec.msgpack.encode(tree.parse(plan, is_wrapped=False))
 
 
 def _assumptions(plan: GatherPlan, discovery: Discovery) -> tuple[object, ...]:

@@ -94,6 +94,9 @@ def without_triggers(database: EmbeddedDatabase, tables: list[TableDef], script:
     """Encloses statements that must not fire the triggers of these tables."""
     if not (muted := [each for each in tables if has_triggers(database.entries, each)]):
         return script
+    scripts = [part.script for each in muted for part in database.entries.parts(each)]
+    if not any(" ENABLE ALWAYS " in each or " ENABLE REPLICA " in each for each in scripts):  # this changes no catalog
+        return ["SET LOCAL session_replication_role = replica", *script, "SET LOCAL session_replication_role = origin"]
     database.count_dead_entries(len(muted))
     return [f"CALL txstore_mute({_array(muted)}::regclass[], false)", *script, "CALL txstore_unmute()"]
 

@@ -1,7 +1,7 @@
 """Records what PostgreSQL reports while a statement runs the code of users (decision 021).
 
-*Invariant*: every plan that uses a table is reported before it runs, even if it fails. Plans with parameters are made
-anew for their values, and no cached plan outlives the statement.
+*Invariant*: every plan that uses a table is reported before it runs, even if it fails. A plan with parameters is made
+anew for their values, or else holds for all values. No cached plan outlives the statement.
 
 Code can forge the other reports. That only makes the store read more rows.
 """
@@ -17,6 +17,7 @@ MAX_EXACT_BYTES = 16 << 20  # of plans; later ones only tell their tables
 EXECUTION_BYTES = 700  # so about 20,000 executions are examined
 MAX_BYTES = 64 << 20
 MAX_VERSIONS, MAX_VERSION_BYTES = 20_000, 16 << 20
+BULK_REPORTS = 1_000  # of rows or of plans; so many cost more than the rest of a run
 MAX_NOTICE_BYTES = 256 << 10
 
 # PostgreSQL reads the literal 'now' by its own clock, which differs in each run.
@@ -57,9 +58,23 @@ class Recorder(Sandbox):
         self.versions: list[tuple[str, str]] | None = []
         self.notices: list[dict[str, str]] = []
         self.changes_schema = False
+        self.has_generic_scans = False
+        self._plan_count = self._scan_count = 0
         self._is_exact = True
         self._bytes = self._version_bytes = self._notice_bytes = 0
         self._own_times: set[str] = set()
+
+    @property
+    def is_bulk(self) -> bool:
+        return self.versions is None or max(len(self.versions), self._plan_count) > BULK_REPORTS
+
+    @property
+    def repeats_scans(self) -> bool:
+        return self._scan_count > BULK_REPORTS // 10
+
+    @property
+    def has_overflowed(self) -> bool:
+        return self.versions is None or self._bytes > MAX_EXACT_BYTES
 
     def refuse_times(self, times: list[str]) -> None:
         """Takes the row of OWN_TIMES_SQL. A tree prints their bytes with or without signs, depending on the CPU."""
@@ -86,7 +101,11 @@ class Recorder(Sandbox):
         self._bytes += len(shape) if self.is_last_plan_new else 0
         self.planners.setdefault(shape, set()).add(self._planning.pop(len(stack), ""))
         executions = self.plans.setdefault(shape, {})
-        if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not has_scan(shape):
+        scans = has_scan(shape)
+        self._plan_count += 1
+        self._scan_count += scans
+        self.has_generic_scans |= scans and ":paramkind 0 " in shape
+        if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not scans:
             self.plans[shape] = None
         elif executions is not None and (values := tuple(_VALUE.findall(tree))) not in executions:
             executions[values] = None

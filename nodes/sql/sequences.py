@@ -40,6 +40,13 @@ def after(sequence: TableDef, state: SequenceState, count: int) -> SequenceState
     return SequenceState(state.last_value + increment * max(steps, 0), True) if count else state
 
 
+def arbitrary_value(sequence: TableDef, fraction: float = 0.0) -> int:
+    """Returns a value that rows are unlikely to have. Each `fraction` from 0 to 1 gives another one."""
+    definition = definition_of(sequence)
+    span = definition.max_value - definition.min_value
+    return definition.min_value + span * 5 // 7 - int(span // 7 * fraction)
+
+
 def distance(sequence: TableDef, start: SequenceState, end: SequenceState) -> int:
     """Returns the number of values between two states."""
     return (end.last_value - start.last_value) // definition_of(sequence).increment + end.is_called - start.is_called

@@ -160,12 +160,18 @@ def test_a_copy_is_one_statement_for_triggers(connection):
     line = "x" * 100_000 + "\n"
     copy("")
     copy(line * 10)
-    with pytest.raises(psycopg.errors.FeatureNotSupported):
-        copy(line * 200)
-    assert connection.execute("SELECT n FROM counts ORDER BY n").fetchall() == [(0,), (10,)]
+    copy(line * 200)
+    assert connection.execute("SELECT n FROM counts ORDER BY n").fetchall() == [(0,), (10,), (200,)]
     connection.execute("""TRUNCATE counts; CREATE OR REPLACE TRIGGER tally AFTER INSERT ON copied
         REFERENCING NEW TABLE added FOR EACH ROW EXECUTE FUNCTION tally()""")
     copy(line * 10)
+    assert connection.execute("TABLE counts").fetchall() == [(10,)] * 10
+    connection.execute("""TRUNCATE counts, copied; DROP TRIGGER tally ON copied; CREATE VIEW added AS TABLE copied;
+        CREATE CONSTRAINT TRIGGER tally AFTER INSERT ON copied INITIALLY DEFERRED
+        FOR EACH ROW EXECUTE FUNCTION tally()""")
+    with connection.transaction():
+        connection.execute("SET CONSTRAINTS tally IMMEDIATE")
+        copy(line * 10)
     assert connection.execute("TABLE counts").fetchall() == [(10,)] * 10
 
 

@@ -22,6 +22,7 @@ LONG_SCRIPTS = (
     "blocks",
     "routines_with_ddl",
     "deferred_triggers",
+    "bulk_triggers",
     "sandbox",
     "routine_definitions",
     "routine_surroundings",

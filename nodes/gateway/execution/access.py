@@ -39,9 +39,12 @@ MAX_EVENT_BYTES, FIRED_BYTES = 64 << 20, 256 << 10
 
 
 class DeferredEvents(NamedTuple):
-    """Holds the events of deferred triggers. They fire in the session of the last `statement` that added some."""
+    """Holds the events of deferred triggers. They fire in the session of the last `statement` that added some.
+
+    Savepoints share the list, so it only grows. Its events beyond `length` were rolled back."""
 
     events: list[TriggerEvent]
+    length: int
     statement: GatherStatement
     size: int
 
@@ -267,29 +270,36 @@ class LockingAccess:
 
     @property
     def events(self) -> list[TriggerEvent]:
-        return [] if self.triggers is None else self.triggers.events
+        return [] if self.triggers is None else self.triggers.events[: self.triggers.length]
 
     def defer_events(self, events: list[TriggerEvent], statement: GatherStatement) -> None:
         size = (0 if self.triggers is None else self.triggers.size) + sum([each.size for each in events])
         if size > MAX_EVENT_BYTES:
             message = f"the transaction defers triggers for over {MAX_EVENT_BYTES >> 20} MiB of rows"
             raise TooLarge(f"{message}; the statement had no effect. Run SET CONSTRAINTS ALL IMMEDIATE in between")
-        self.triggers = DeferredEvents(self.events + events, statement, size)
+        last = self.triggers
+        shared = last.events if last is not None and last.length == len(last.events) else self.events
+        shared.extend(events)
+        self.triggers = DeferredEvents(shared, len(shared), statement, size)
 
     def take_events(self, is_commit: bool) -> DeferredEvents | None:
         """Removes and returns the first events that are due, as many as one run can fire."""
         if self.triggers is None:
             return None
-        events, statement, total = self.triggers
+        statement, total = self.triggers.statement, self.triggers.size
         due, kept, size = list[TriggerEvent](), list[TriggerEvent](), 0
-        for each in events:
-            if size < FIRED_BYTES and (is_commit or not is_deferred(self.modes, each.trigger, DEFERRED)):
+        events = self.events
+        for at, each in enumerate(events):
+            if size >= FIRED_BYTES:
+                kept += events[at:]
+                break
+            if is_commit or not is_deferred(self.modes, each.trigger, DEFERRED):
                 due.append(each)
                 size += each.size
             else:
                 kept.append(each)
-        self.triggers = DeferredEvents(kept, statement, total - size) if kept else None
-        return DeferredEvents(due, statement, size) if due else None
+        self.triggers = DeferredEvents(kept, len(kept), statement, total - size) if kept else None
+        return DeferredEvents(due, len(due), statement, size) if due else None
 
 
 class PreparingAccess:

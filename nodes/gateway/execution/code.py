@@ -10,6 +10,9 @@ transaction, so the statement is serializable like any other. That run has no ro
 
 from __future__ import annotations
 
+import hashlib
+
+import msgspec
 from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
@@ -33,6 +36,7 @@ from txstore.protocol.roles import ADMIN
 
 FIRST_TIMEOUT_MS = 1_000
 MAX_NARROW_RUNS = 16  # that find new rows; later ones read whole tables
+MAX_FOOTPRINTS = 2_000
 SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more than its LIMIT
 
 
@@ -58,17 +62,31 @@ class CodeExecutor(SpillingExecutor):
     async def _run_at_any_size(self) -> GatherResult:
         try:
             work = self._work(True, self._bound.is_explained, b"")
-            has_files = False
+            has_files, key, footprints = False, self._footprint_key(), self._gateway.footprints
+            self._discovery.footprint = footprints.get(key)
             while True:
                 run = await self._run_once(work)
                 has_files = has_files or run.found.spooled_pages > 0
                 if not await self._needs_another(run):
                     if work.spool is not None and not has_files:
                         self._spools.pop()
+                    if key and run.footprint is not None and run.found.error is None:
+                        footprints[key] = run.footprint
+                        if len(footprints) > MAX_FOOTPRINTS:
+                            del footprints[next(iter(footprints))]
                     return await self._finish(run)
         finally:
             if self._is_spilled:
                 self._gateway.spool.delete(self._directory)
+
+    def _footprint_key(self) -> bytes:
+        """Is the same for statements that differ only in their values, or empty if no footprint would help."""
+        bound, gathered, access = self._bound, self._gathered, self._reads.access
+        if bound.reads_only or gathered.unused or not isinstance(access, LockingAccess) or access.catalog is not None:
+            return b""
+        triggers = sorted({each.trigger for each in self._discovery.events})
+        parts = [bound.text, self._gateway.catalog.version, self._plan.context, gathered.entries, triggers]
+        return hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).digest()
 
     async def _run_once(self, work: EvaluateGathered) -> CodeResult:
         with self._inherit_priority():
@@ -78,6 +96,7 @@ class CodeExecutor(SpillingExecutor):
             rows[at] = peeked + rows[at]  # the later version of a row counts
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
+        self._discovery.drawn = set(ranges.blocks())
         task = EvaluateCode(EvaluateSpilled(work, self._files, self._directory), self._is_spilled, self._discovery)
         run: CodeResult = await self._reads.compute(task)
         if run.found.is_stale:
@@ -87,6 +106,8 @@ class CodeExecutor(SpillingExecutor):
         self._plan = self._gathered.plan = run.plan
         self._gathered.entries, self._discovery = run.entries, run.discovery
         self._reads.rely_on([(id, version) for _, id, version in run.entries])
+        if run.is_complete and self._ranges is None:  # the footprint has added sequences
+            (await self._sequence_ranges()).starts = run.seq_starts
         for _ in run.plan.tables[len(self._rows) :]:
             self._rows.append({})
             self._files.append([])
@@ -110,7 +131,8 @@ class CodeExecutor(SpillingExecutor):
             return True
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
-            return not discovery.is_replayed and await ranges.extend_if_exhausted(found.seq_states)
+            is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(found.seq_states)
+        return is_extended or run.lacks_changes
 
     def _require_writing(self, writes: bool) -> None:
         if writes and self._bound.reads_only and not self._bound.is_explained:

@@ -32,7 +32,7 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, by_k
 from nodes.sql.gather.rows import unpack
 from nodes.sql.plan import GatherStatement
 from nodes.sql.schema import SequenceState, TableDef
-from nodes.sql.sequences import SequenceUpdate, after, definition_of
+from nodes.sql.sequences import SequenceUpdate, after, arbitrary_value, definition_of
 from txstore.errors import StoreError, Unavailable
 
 _Waiters = list[tuple[int, int, Future[SequenceState | None]]]  # the count, deadline and result of each statement
@@ -249,13 +249,9 @@ class SequenceRanges:
         plan = gathered.plan
         self._lock_timeout_ms = gathered.lock_timeout_ms
         self._source, self._plan, self._deadline, self._is_dry = source, plan, deadline, is_dry_run
-        definitions = [definition_of(sequence) for sequence, _ in plan.sequences]
-        # Rows are unlikely to have these values. Every setval shows on a sequence that is called (`read_sequences`).
-        self.starts = [
-            SequenceState(each.min_value + (each.max_value - each.min_value) * 5 // 7, plan.sets_sequences)
-            for each in definitions
-        ]
-        self._counts = [0] * len(definitions)
+        # Every setval shows on a sequence that is called (`read_sequences`).
+        self.starts = [SequenceState(arbitrary_value(each), plan.sets_sequences) for each, _ in plan.sequences]
+        self._counts = [0] * len(self.starts)
         self._drawn = gathered.drawn
         self._unused = gathered.unused or {}
         self._seen: dict[int, SequenceState] = {}  # of the sequences that the statement reads, by id
@@ -263,9 +259,7 @@ class SequenceRanges:
     def vary_starts(self, fraction: float) -> None:
         """Code looks up rows by the arbitrary values, so statements with the same ones would wait for each other."""
         for at, (sequence, _) in enumerate(self._plan.sequences):
-            definition, start = definition_of(sequence), self.starts[at]
-            offset = int((definition.max_value - definition.min_value) // 7 * fraction)
-            self.starts[at] = SequenceState(start.last_value - offset, start.is_called)
+            self.starts[at] = SequenceState(arbitrary_value(sequence, fraction), self.starts[at].is_called)
 
     async def begin(self, snapshot: ShardReads | None, context: ReadContext) -> None:
         """A statement that was planned in the catalog of its `snapshot` passes that."""

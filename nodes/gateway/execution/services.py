@@ -15,6 +15,7 @@ from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
+from nodes.postgres.code import Footprint
 from txstore.protocol.requests import Request
 
 
@@ -28,6 +29,7 @@ class Services(ABC):
     reads: ReadRouter
     sequences: SequenceAllocator
     spool: Spool
+    footprints: dict[bytes, Footprint]  # see code.py
     table_cache: TableCache
     snapshots: SnapshotRegistry
     statements: StatementProcessor

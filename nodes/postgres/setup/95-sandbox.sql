@@ -43,6 +43,11 @@ UPDATE pg_proc SET prosrc = format(CASE lanname WHEN 'sql' THEN 'SELECT txstore_
         ELSE E'BEGIN PERFORM txstore_refuse_code(false); %s\n; END' END, prosrc)
     FROM pg_language AS l WHERE l.oid = prolang AND prokind = 'p' AND prosecdef;
 
+-- These use only the catalogs, and are analysed again in each run. The sandbox still sees the statements that call them.
+UPDATE pg_proc SET proconfig = proconfig || '{debug_print_parse=off}' WHERE proname IN ('txstore_refuse_code',
+    'txstore_mute', 'txstore_unmute', 'txstore_used_sequences', 'txstore_make_immediate', 'txstore_open_tables',
+    'txstore_stand_in');
+
 -- No routine of a user may pass for one of ours, or change the schema before txstore_begin_recording.
 -- Tools do not see this trigger.
 CREATE FUNCTION pg_catalog.txstore_check_ddl() RETURNS event_trigger LANGUAGE plpgsql

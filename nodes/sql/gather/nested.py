@@ -49,7 +49,7 @@ class NestedPlanner(GatherPlanner):
         self._positions = {each.table.name: at for at, each in enumerate(plan.tables)}
         self.known: set[bytes] = set()
         self.versions: dict[int, list[Row]] | None = None  # all rows that the run has written, if they are known
-        self.peeks_all = self.has_upserts = False
+        self.peeks_all = self.has_upserts = self.joins_written_rows = False
         self.operations: dict[int, set[str]] = {}
         self._assigned: set[tuple[int, int]] = set()  # the positions of the tables and the columns that are updated
         self.sampled: dict[str, TableDef] = {}
@@ -153,7 +153,7 @@ class NestedPlanner(GatherPlanner):
         """Gives a node the form that scans.py knows. Returns False if that loses an order or a condition."""
         kind, conditions = str(node[""]), [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
         if kind == "PARAM" and node["paramkind"] == "0":
-            node[""] = "VARIABLE"  # it is no parameter of the client
+            node[""], node["paramkind"] = "VARIABLE", ""  # it is no parameter of the client
         if kind not in ("SEQSCAN", "INDEXSCAN"):
             return kind != "INDEXONLYSCAN"
         if kind == "INDEXSCAN":
@@ -179,6 +179,7 @@ class NestedPlanner(GatherPlanner):
     def _with_written(self, scans: list[Scan], equal: EqualityFilter) -> EqualityFilter | None:
         if equal.source is None or (table := scans[equal.source[0]].table) not in self.operations:
             return equal
+        self.joins_written_rows = True
         if self.versions is None:
             return None
         return replace(

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import AsyncIterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -30,9 +30,10 @@ from txstore.server.pgwire.wire.copy_formats import (
 from txstore.server.pgwire.wire.messages import Row
 
 BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10
-MAX_SINGLE_BATCH_BYTES = 16 << 20
+MAX_UNSTAGED_BYTES = 16 << 20
 MAX_NAME_CHARACTERS = 200
 
+_STAGED = 'pg_temp."rows of COPY"'
 _NO_RETURNING = "COPY of a statement without RETURNING"
 _EXTRA_DATA = "extra data after last expected column"
 _INVALID_OPTIONS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
@@ -42,7 +43,7 @@ _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(p
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
     (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
     (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
-        AND tgenabled IN ('O', 'A') AND NOT tgisinternal AND NOT tginitdeferred)
+        AND tgenabled IN ('O', 'A') AND NOT tgisinternal)
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
@@ -56,7 +57,7 @@ class CopyColumn(NamedTuple):
     oid: str
     generated: str  # how it is generated, or ""
     relkind: str  # of its relation
-    trigger: str | None  # one of its relation that fires at the beginning or the end of an INSERT
+    trigger: str | None  # one of its relation that may fire at the beginning or the end of an INSERT
 
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
@@ -192,32 +193,77 @@ def _copy_data(format: CopyFormat, start: bytes, rows: list[Row]) -> bytes:
 async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], options: CopyOptions) -> int:
     transactions = session.transactions
     names = f"({', '.join(each.sql for each in targets)})" if targets else ""
-    insert = _parse(f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE {_converted(targets)}")
+    head = f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE"
+    insert = _parse(f"{head} {_converted(targets)}")
     transactions.check_writable(insert)
     if options.freezes and not transactions.current_block().has_changed_schema:
         reason = "the table was not created or truncated in the current subtransaction"
         raise sql_error("55000", f"cannot perform COPY FREEZE because {reason}")
     oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
-    format, count = await _format(session, options, oids), 0
+    format = await _format(session, options, oids)
     await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
-    trigger = targets[0].trigger if targets else None
-    async for batch in _single_batch(session, format, trigger) if trigger else _batches(session, format):
-        await session.user.check()
-        await _check_widths(transactions, batch, targets, table, count + 1)
-        try:
-            with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
-                await transactions.run(insert, [msgspec.json.encode(batch).decode()], is_autocommit=False)
-        except StoreError as error:
-            raise _with_context(error, f"COPY {table}, in rows {count + 1} to {count + len(batch)}") from None
-        count += len(batch)
-        batch.clear()  # the client may take long to send the next one
+    batches, count = _checked_batches(session, format, table, targets), 0
+    if targets and targets[0].trigger:
+        return await _insert_at_once(session, batches, head, table, targets)
+    async for batch, where in batches:
+        with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
+            count += await _insert(transactions, insert, [_encoded(batch)], where)
     return count
 
 
-def _converted(targets: list[CopyColumn]) -> str:
-    """Returns a query that converts the rows in its parameter."""
+async def _insert_at_once(
+    session: SqlSession, batches: AsyncIterator[tuple[list[Row], str]], head: str, table: str, targets: list[CopyColumn]
+) -> int:
+    """A statement trigger must fire exactly once, and an AFTER trigger must see all rows. So one INSERT gets them all.
+    Batches that do not fit into memory wait in a temporary table, as one row each."""
+    transactions, where = session.transactions, f"COPY {table}"
+    waiting, total, staged = list[str](), 0, 0
+    with ExitStack() as reservations:
+        async for batch, _ in batches:
+            waiting.append(_encoded(batch))
+            total += (size := size_of(batch))
+            reservations.enter_context(session.user.reserving(size))
+            if total > MAX_UNSTAGED_BYTES:
+                staged = await _stage(transactions, waiting, staged)
+                reservations.close()
+        query, params = _converted(targets), [f"[{','.join([each[1:-1] for each in waiting])}]"]
+        if staged:
+            query, params = _converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, "), []
+        with session.settings.without_default_timeout() if total > BATCH_BYTES else nullcontext():
+            count = await _insert(transactions, _parse(f"{head} {query}"), params, where)
+    if staged:
+        await transactions.run(_parse(f"DROP TABLE {_STAGED}"), [], is_autocommit=False)
+    return count
+
+
+async def _stage(transactions: TransactionManager, waiting: list[str], staged: int) -> int:
+    """Moves batches to the temporary table, and returns how many it has then."""
+    if not staged:
+        create = _parse(f"CREATE TEMPORARY TABLE {_STAGED} (number int PRIMARY KEY, batch text)")
+        await transactions.run(create, [], is_autocommit=False)
+    while waiting:
+        staged += 1
+        insert = _parse(f"INSERT INTO {_STAGED} VALUES ($1, $2)")
+        await transactions.run(insert, [str(staged), waiting.pop(0)], is_autocommit=False)
+    return staged
+
+
+async def _insert(transactions: TransactionManager, insert: SqlCommand, params: list[str], where: str) -> int:
+    """Returns the number of rows that no trigger has left out."""
+    try:
+        return int((await transactions.run(insert, [*params], is_autocommit=False)).tag.split()[-1])
+    except StoreError as error:
+        raise _with_context(error, where) from None
+
+
+def _encoded(batch: list[Row]) -> str:
+    return msgspec.json.encode(batch).decode()
+
+
+def _converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "") -> str:
+    """Returns a query that converts the rows in its parameter, or in each `batch` of a `source`."""
     values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
-    return f"SELECT {values} FROM jsonb_array_elements($1::text::jsonb) AS r"
+    return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
 
 
 async def _check_widths(
@@ -230,7 +276,7 @@ async def _check_widths(
             is_short = len(row) < width
             query = _parse(f"SELECT count(c) FROM ({_converted(targets)}) AS c")
             try:
-                await transactions.evaluate(query, [msgspec.json.encode(batch[: at + is_short]).decode()])
+                await transactions.evaluate(query, [_encoded(batch[: at + is_short])])
             except StoreError as error:
                 raise _with_context(error, f"COPY {table}, in rows {first_line} to {first_line + at}") from None
             message = f'missing data for column "{targets[len(row)].name}"' if is_short else _EXTRA_DATA
@@ -243,18 +289,17 @@ def _with_context(error: StoreError, where: str) -> StoreError:
     return error
 
 
-async def _single_batch(session: SqlSession, format: CopyFormat, trigger: str) -> AsyncIterator[list[Row]]:
-    """A statement trigger must fire exactly once, and an AFTER trigger must see all rows."""
-    rows, total = list[Row](), 0
-    with ExitStack() as reservations:
-        async for batch in _batches(session, format):
-            total += (size := size_of(batch))
-            if total > MAX_SINGLE_BATCH_BYTES:
-                feature = f'COPY of over {MAX_SINGLE_BATCH_BYTES >> 20} MiB with the trigger "{trigger}"'
-                raise NotSupported(f"{feature}: split the data, or disable the trigger")
-            reservations.enter_context(session.user.reserving(size))
-            rows += batch
-    yield rows
+async def _checked_batches(
+    session: SqlSession, format: CopyFormat, table: str, targets: list[CopyColumn]
+) -> AsyncIterator[tuple[list[Row], str]]:
+    """Yields each batch with the context for its errors."""
+    count = 0
+    async for batch in _batches(session, format):
+        await session.user.check()
+        await _check_widths(session.transactions, batch, targets, table, count + 1)
+        yield batch, f"COPY {table}, in rows {count + 1} to {count + len(batch)}"
+        count += len(batch)
+        batch.clear()  # the client may take long to send the next one
 
 
 async def _batches(session: SqlSession, format: CopyFormat) -> AsyncIterator[list[Row]]:
