@@ -155,7 +155,7 @@ class _Run(Evaluation):
     def discover(self, discovery: Discovery, is_spilled: bool, whole: set[int]) -> CodeResult:
         """It has all rows of the tables at the positions `whole`."""
         database, plan = self._database, self._plan
-        self._discovery, self._is_spilled = discovery, is_spilled
+        self._discovery = discovery
         self._is_large = is_spilled or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
         self._before: list[Result] = []
@@ -327,7 +327,8 @@ class _Run(Evaluation):
         used = filter(None, map(self._database.entry_of, self._locked_ids or ()))
         if {each.id for each in used if each.kind == SEQUENCE} - {each.id for each, _ in plan.sequences}:
             return True
-        if not plan.sequences or plan.sets_sequences or not (self._is_spilled or self._recorder.is_bulk):
+        is_large = self._is_large or self._discovery.is_bulk or self._recorder.is_bulk
+        if not plan.sequences or plan.sets_sequences or not is_large:
             return False
         ends = read_sequences(self._database, [each for each, _ in plan.sequences])
         return any(
