@@ -106,7 +106,7 @@ class CodeExecutor(SpillingExecutor):
         self._plan = self._gathered.plan = run.plan
         self._gathered.entries, self._discovery = run.entries, run.discovery
         self._reads.rely_on([(id, version) for _, id, version in run.entries])
-        if run.is_complete and self._ranges is None:  # the footprint has added sequences
+        if task.discovery.footprint is not None and run.is_complete:  # the worker may have added sequences
             (await self._sequence_ranges()).starts = run.seq_starts
         for _ in run.plan.tables[len(self._rows) :]:
             self._rows.append({})
