@@ -48,8 +48,9 @@ def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_pa
         one.execute(sql, timeout=60)
     assert one.execute("TABLE other.kept", timeout=60).rows == [[1]]
     assert restore_from(client, archive, Target(table="words", database="one"), "words") == (1, 1)
-    assert one.execute("SELECT has_function_privilege('public', 'helper(text)', 'EXECUTE')").rows == [[False]]
     assert restore_from(client, archive, Target(database="one"), "two") == (2, 2)
+    for each in (one, client.in_database("two")):
+        assert each.execute("SELECT has_function_privilege('public', 'helper(text)', 'EXECUTE')").rows == [[False]]
 
 
 def test_the_temporary_schemas_of_a_renamed_database_are_swept(client):

@@ -20,9 +20,11 @@ from django.core.management import CommandError, call_command
 from tests.support.backups import JOBS, back_up, restore_from, start_log
 from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
 from tests.support.tiers import long
-from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest, ConstraintViolation, Forbidden, NotSupported, SnapshotTooOld
+from txstore.protocol.database_commands import set_locale_sql
+from txstore.protocol.requests import Request, Statement
 from txstore.protocol.versions import VersionScan
 from txstore.server import store
 from txstore.server.backups import archiver, dump, schema, targets, transactions
@@ -110,6 +112,8 @@ RANDOM_CHANGES = (
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     with running_cluster(tmp_path_factory.mktemp("node"), nodes=1, shards=2, replicas=1) as started:
+        with started.client() as client:  # as `up` does
+            client.submit(Request([Statement(set_locale_sql(True), is_restore=True)], TIMEOUT_MS))
         yield started
 
 

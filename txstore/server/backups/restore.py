@@ -46,7 +46,11 @@ def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str
     present = by_database(cluster.definitions(TIMEOUT_S))
     saved = [each for each in by_database(snapshot.definitions).values() if each.entry or each.objects]
     if table:
-        return _restore_table(cluster, snapshot, jobs, _renamed_table(saved[0], present, table, new_name), new_name)
+        objects = _renamed_table(saved[0], present, table, new_name)
+        with _incomplete(f"drop the table {new_name}, and begin again"):
+            if saved[0].name not in present:
+                _change_schema(cluster, saved[0].requests[:1])
+            return _fill(cluster.in_database(saved[0].name), snapshot, objects, jobs)
     if new_name:
         return _restore_database(cluster, snapshot, jobs, saved[0]._replace(name=new_name), present)
     system = list(filter(schema.is_system, snapshot.definitions))
@@ -78,22 +82,16 @@ def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_u
                 raise BackupError(f"the cluster already has the {each.kind} {each.name}: {advice}")
 
 
-def _renamed_table(saved: Database, present: dict[str, Database], table: str, new_name: str) -> Database:
-    """Returns the objects that the cluster lacks, and the entry if it lacks the database too."""
+def _renamed_table(saved: Database, present: dict[str, Database], table: str, new_name: str) -> list[SchemaObject]:
+    """Returns the objects that the cluster lacks."""
     own, shared = renaming.rename(saved.objects, table, new_name)
     shared = list(map(schema.closed_to_public, shared))
     if saved.name not in present:
-        return saved._replace(objects=own + shared)
+        return own + shared
     existing = {each.name: each for each in present[saved.name].objects}
     for each in [existing[each.name] for each in own if each.name in existing]:
         raise BackupError(f"the cluster already has the {each.kind} {each.name}: choose another name")
-    return saved._replace(entry=None, objects=own + [each for each in shared if each.name not in existing])
-
-
-def _restore_table(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, name: str) -> Restored:
-    with _incomplete(f"drop the table {name}, and begin again"):
-        _change_schema(cluster, saved.requests[:1])
-        return _fill(cluster.in_database(saved.name), snapshot, saved.objects, jobs)
+    return own + [each for each in shared if each.name not in existing]
 
 
 def _restore_database(
@@ -102,6 +100,7 @@ def _restore_database(
     """The cluster may have other users than the backup. So it gets no owners and privileges, and is closed instead."""
     if saved.name in present:
         raise BackupError(f"the cluster already has the database {saved.name}: choose another name")
+    saved = saved._replace(objects=list(map(schema.closed_to_public, saved.objects)))
     with _incomplete(f"drop the database {saved.name}, and begin again"):
         revoke = f"REVOKE ALL ON DATABASE {Identifier(saved.name).as_string()} FROM PUBLIC"
         restored = _create_and_fill(cluster, snapshot, jobs, saved, [revoke])
