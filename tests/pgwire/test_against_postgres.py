@@ -50,6 +50,7 @@ SCRIPTS: dict[str, list[str | list[bytes]]] = {
     ],
     "wrong commands": ["COPY pg_tables TO STDOUT", f"DECLARE c SCROLL NO SCROLL CURSOR WITH HOLD FOR {ALL}"],
     "a late BEGIN": [f"{ADD}; BEGIN", ALL, "ROLLBACK"],
+    "a value in dollar quotes": ["SET application_name = $x$It's$x$", "SHOW application_name"],
     "a failed block": ["BEGIN", ADD, "SELEC", ALL, "SET application_name = 'x'", "COMMIT"],
     "savepoints": [
         "SAVEPOINT a", "BEGIN", "SAVEPOINT a", ADD, "SAVEPOINT b", "SAVEPOINT a", ADD, "RELEASE a", "ROLLBACK TO a",

@@ -265,7 +265,7 @@ class TokenStream:
             if self._characters > MAX_VALUE_CHARACTERS:
                 raise TooLarge(f"the values of a command have at most {MAX_VALUE_CHARACTERS} characters")
             return value
-        if re.fullmatch(r"[eE]?'.*'", word, re.S):
+        if _STRING.fullmatch(word):
             return _string(self.next())
         if word in ("-", "+") or word[:1].isdigit():
             number = self.take("-", "+").strip("+") + (self.next().lstrip("0") or "0")
