@@ -94,8 +94,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=is_reusable)
     stmt = with_calls(database.connection, stmt)
     with client_error_positions(stmt):
-        loaded = database.referenced(text.identifiers_in(stmt.sql))
-        database.load(loaded)
+        loaded = database.referenced(identifiers := text.identifiers_in(stmt.sql))
+        database.load(database.named(identifiers))
         plan, query = describe(database, stmt.sql)
     refuse_physical(database, query)
     literals = time_literals(
@@ -341,6 +341,9 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
     try:
         return _explain(database, sql)
     except BadRequest as error:
+        if not all(map(database.holds, loaded)):  # to estimate a condition, PostgreSQL may look up a computed name
+            database.load(loaded)
+            return _generic_plan(database, sql, loaded)
         if error.info.sqlstate != "42P10" or (other := text.with_conflict_target(sql, "((0))")) == sql:
             raise
     indexes = [f"CREATE UNIQUE INDEX ON {each.sql_name} ((0)); " for each in loaded if each.kind == TABLE]

@@ -132,6 +132,23 @@ class PostgresConnection:
         self._connection.finish()
         self._slot.close()
 
+    def release(self) -> None:
+        """Lets other workers take the database. Whoever does so ends this session first (`txstore_claim`)."""
+        self._slot.close()
+
+    def reacquire(self) -> None:
+        """Undoes `release`, or else closes the connection. If it stays open, nobody has used the database meanwhile."""
+        if self._slot.closed and self.is_open:
+            path = Path(self._slot.name)
+            try:
+                self._slot, _ = _slot(path.parent, path.name, fcntl.LOCK_NB)
+                if _state_of(self._slot) & _TAINTED:
+                    raise _lost()
+                path.touch()  # see `_drop_unused`
+                self.run("")
+            except (OSError, PostgresLost):
+                self.close()
+
     def _on_notice(self, notice: Result) -> None:
         """libpq ignores an exception, such as MemoryError, so a report counts as refused until it was examined."""
         if not self._refusal:

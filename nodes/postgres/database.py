@@ -21,6 +21,7 @@ import xxhash
 from msgspec.structs import replace
 
 from nodes.postgres import privileges
+from nodes.postgres.altering import alter_table_sql
 from nodes.postgres.bodies import adapted_function
 from nodes.postgres.collations import fold
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
@@ -29,10 +30,11 @@ from nodes.postgres.rewriting import script_with_calls, script_with_keywords
 from nodes.postgres.temp_files import CACHE_DATABASE
 from nodes.sql import routines
 from nodes.sql.catalog import Catalog, closure, name_in_catalog
-from nodes.sql.ddl.introspection import refresh_sql
+from nodes.sql.ddl.introspection import PgObject, refresh_sql
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, public_schema
 from nodes.sql.schema import (
+    COLLATION,
     DOMAIN,
     EXTENSION,
     FOREIGN_KEY,
@@ -49,7 +51,7 @@ from nodes.sql.schema import (
 )
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import collations, types
-from txstore.errors import NotSupported
+from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID, StatementContext
@@ -58,7 +60,9 @@ from txstore.protocol.roles import ADMIN
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300
+TABLE_KINDS = (TABLE, INDEX, SEQUENCE, FOREIGN_KEY, TRIGGER)  # tables and their parts
 
+_TABLE_COUNTS = {INDEX: 1, SEQUENCE: 1, TRIGGER: 1, FOREIGN_KEY: 2}  # a part's first dependencies are its tables
 _MATERIALIZED = "materialized view"  # the kind by which it is dropped
 _READS_CATALOGS = re.compile(
     r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|temp|notify|advisory|try_advisory)\w+"
@@ -107,7 +111,7 @@ class EmbeddedDatabase:
     ) -> None:
         self.connection = connection
         self._is_for_tools = is_for_tools
-        # These kinds get their `type_id`. Dropping one costs a new connection, as each query of a tool does.
+        # These kinds get their `type_id`. Dropping one costs a new connection.
         self._renumbered = [TYPE, DOMAIN, TABLE, VIEW, _MATERIALIZED] if is_for_tools else [TYPE, DOMAIN]
         self._maintenance = maintenance
         self._is_vacuuming = False
@@ -123,8 +127,10 @@ class EmbeddedDatabase:
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self.literals: list[int] = []  # the same; see `OidResolver`
         self._loaded: dict[str, LoadedEntry] = {}
+        self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
         self.read_loaded()
         self._objects: ObjectNames = {}
+        self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see descriptions.py
         self._compared: dict[str, tuple[str, TableDef | None, Roles]] = {}  # digests, and what they have matched
         self._newest_id = 0  # among these, apart from the renumbered ones
         self._has_new_objects = True
@@ -171,6 +177,8 @@ class EmbeddedDatabase:
             self.connection.watch()
         self._note_missing_extensions()
         stale = self._stale_names()
+        altered = self._alter(stale)
+        stale -= altered.keys()
         names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
         drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
         script = [
@@ -184,11 +192,62 @@ class EmbeddedDatabase:
             for at in range(0, len(script), LOAD_BATCH_SIZE):
                 self._commit(script[at : at + LOAD_BATCH_SIZE])
             self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
-            gone = set(names)
-            self._objects = {id: it for id, it in self._objects.items() if it.name not in gone and it.table not in gone}
-        for name in names:
+            self._forget(set(names))
+        has_dropped_type = any(each.kind in (*self._renumbered, EXTENSION) for each in drops)
+        return not has_dropped_type and not self._may_declare([*drops, *altered.values()])
+
+    def _alter(self, stale: set[str]) -> dict[str, LoadedEntry]:
+        """Alters tables, and drops their parts, where that spares loading the table again. Returns these entries."""
+        if len(stale) > LOAD_BATCH_SIZE or self.connection.database.startswith(CACHE_DATABASE):
+            return {}
+        scripts = {name: sql for name in sorted(stale) if (sql := self._alter_sql(name))}
+        if not scripts:
+            return {}
+        excluded = self._dropped_with(others) if (others := stale - scripts.keys()) else set()
+        for each in self._loaded.values():  # any other use of a table may rely on its row type
+            excluded.update(each.depends_on[_TABLE_COUNTS.get(each.kind, 0) :])
+        if not (found := {name: self._loaded[name] for name in scripts if name not in excluded}):
+            return {}
+        tables = [self.entries.by_name[name] for name, each in found.items() if each.kind == TABLE]
+        loaded = {each.name: found[each.name]._replace(digest=self._digest(each)) for each in tables}
+        script = [self._adapted(scripts[name]) for name in found]
+        try:
+            self._commit(
+                [*script, f"DELETE FROM txstore_loaded WHERE name IN ({_list([*found])})", _insert_sql(loaded)]
+            )
+        except (BadRequest, NotSupported, TooLarge):  # unlike CREATE TABLE, it computes the constants of a CHECK
+            return {}
+        self._loaded |= loaded
+        self._scripts |= {each.name: each.script for each in tables}
+        if dropped := found.keys() - loaded.keys():
+            self._forget(dropped)
+        return found
+
+    def _alter_sql(self, name: str) -> str:
+        """Returns "" if the stale entry has to go together with its table. A domain or a function could run code."""
+        loaded, script, entry = self._loaded[name], self._scripts.get(name, ""), self.entries.table(name)
+        if not loaded.digest:  # a worker was killed while it was dropping this
+            return ""
+        if loaded.kind == FOREIGN_KEY:
+            return f"ALTER TABLE {self._loaded[loaded.depends_on[0]].sql_name} DROP CONSTRAINT {loaded.sql_name}"
+        if script.startswith("CREATE INDEX "):
+            return f"DROP INDEX {loaded.sql_name}"
+        if entry is None or loaded.kind != TABLE or self._digest(replace(entry, script=script)) != loaded.digest:
+            return ""
+        is_plain = all(it.kind in (SCHEMA, SEQUENCE, COLLATION, EXTENSION) for it in self.entries.dependencies(entry))
+        return alter_table_sql(entry.sql_name, script, entry.script) if is_plain else ""
+
+    def _forget(self, gone: set[str]) -> None:
+        self._objects = {id: it for id, it in self._objects.items() if it.name not in gone and it.table not in gone}
+        self.descriptions = {id: it for id, it in self.descriptions.items() if id in self._objects}
+        self._forget_descriptions([self._loaded[name] for name in gone])
+        for name in gone:
             del self._dead_rows[self._loaded.pop(name).sql_name]
-        return not any(each.kind in (*self._renumbered, EXTENSION) for each in drops) and not self._may_declare(drops)
+            self._scripts.pop(name, None)
+
+    def _forget_descriptions(self, created_or_dropped: Iterable[LoadedEntry]) -> None:
+        if any(each.kind not in TABLE_KINDS for each in created_or_dropped):
+            self.descriptions.clear()
 
     def _may_declare(self, dropped: list[LoadedEntry]) -> bool:
         """Returns whether a routine may have variables with types of these relations, such as `t.a%TYPE`. PL/pgSQL
@@ -228,6 +287,7 @@ class EmbeddedDatabase:
             self.connection.run(privileges.set_roles_sql(self.roles))
             self.connection.run(script)
             self._access = self.roles.version, script
+            self.descriptions.clear()
 
     @property
     def public_schema(self) -> TableDef:
@@ -250,10 +310,14 @@ class EmbeddedDatabase:
                 pending += [dep for dep in loaded[name].depends_on if dep in loaded and loaded[dep].kind == SEQUENCE]
         return found
 
+    def named(self, identifiers: set[str]) -> list[TableDef]:
+        """Returns the entries that PostgreSQL needs to analyse a statement with these identifiers."""
+        implicit = [*self.entries.implicit.values(), *self.entries.path_schemas]
+        return self.with_dependencies(implicit + self.entries.mentioned(identifiers))
+
     def referenced(self, identifiers: set[str]) -> list[TableDef]:
         """Returns the entries that a statement with these identifiers may refer to."""
-        implicit = [*self.entries.implicit.values(), *self.entries.path_schemas]
-        named = self.with_dependencies(implicit + self.entries.mentioned(identifiers))
+        named = self.named(identifiers)
         if self.reads_catalogs(identifiers, named):
             found = [
                 entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind not in SHARED_KINDS
@@ -275,6 +339,9 @@ class EmbeddedDatabase:
         known = self.entries
         return closure(entries, lambda e: [*known.dependencies(e), *known.parts(e), *routines.named_by(known, e)])
 
+    def holds(self, entry: TableDef) -> bool:
+        return entry.name in self._loaded or (entry.kind, entry.short_name) == (SCHEMA, "public")
+
     def load(self, entries: Iterable[TableDef]) -> None:
         """Creates the entries, after those that they need."""
         missing: dict[str, TableDef] = {}
@@ -293,7 +360,7 @@ class EmbeddedDatabase:
             entries = sorted(absent, key=lambda each: not routines.needs_no_table(self.entries, each))
         for entry in entries:
             add(entry, ())
-        ordered = [each for each in missing.values() if (each.kind, each.short_name) != (SCHEMA, "public")]
+        ordered = [each for each in missing.values() if not self.holds(each)]
         for at in range(0, len(ordered), LOAD_BATCH_SIZE):
             with self._maintenance():
                 self._create(ordered[at : at + LOAD_BATCH_SIZE])
@@ -317,11 +384,10 @@ class EmbeddedDatabase:
             )
             for each in entries
         }
-        rows = ", ".join(f"({quote_literal(name)}, {quote_literal(json.dumps(each))})" for name, each in loaded.items())
         has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
         disarm = ["CALL txstore_disable_fk_checks()"] if has_checks else []
-        scripts = map(script_with_keywords if self._is_for_tools else script_with_calls, map(self._script, entries))
-        insert = f"INSERT INTO txstore_loaded VALUES {rows}"
+        scripts = map(self._adapted, map(self._script, entries))
+        insert = _insert_sql(loaded)
         needed = {dep for each in entries for dep in self.entries.dependencies(each) if dep.name in self._loaded}
         indexed = {each.depends_on[0] for each in entries if each.kind == INDEX and each.depends_on[1:]}
         needed.add(self.public_schema)
@@ -329,6 +395,11 @@ class EmbeddedDatabase:
         handed = [self.hand_over_sql(each) for each in (*entries, *taken)]
         self._commit([*taken.values(), *map(self._without_domain_checks, entries, scripts), *handed, *disarm, insert])
         self._loaded |= loaded
+        self._scripts |= {each.name: each.script for each in entries}
+        self._forget_descriptions(loaded.values())
+
+    def _adapted(self, script: str) -> str:
+        return script_with_keywords(script) if self._is_for_tools else script_with_calls(script)
 
     def hand_over_sql(self, entry: TableDef) -> str:
         return privileges.hand_over_sql(entry, self.roles.effective(entry.privileges), self._is_for_tools)
@@ -515,6 +586,11 @@ def _reads_catalogs(entry: TableDef) -> bool:
 def type_id(entry: TableDef) -> int:
     """Returns the id by which clients know a type, or the row type of a table or a view. Its array has the next one."""
     return FIRST_TYPE_ID + 2 * (entry.first_id or entry.id)
+
+
+def _insert_sql(loaded: dict[str, LoadedEntry]) -> str:
+    rows = ", ".join([f"({_list([name, json.dumps(each)])})" for name, each in loaded.items()])
+    return f"INSERT INTO txstore_loaded VALUES {rows}" if rows else ""
 
 
 def _list(names: list[str]) -> str:

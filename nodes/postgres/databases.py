@@ -38,7 +38,7 @@ class DatabaseCatalog:
             self.entries.remove(name)
             self.revision = object()
         for name, table in tables.items():
-            if self._stored.get(name) is not table:
+            if (old := self._stored.get(name)) is not table and old != table:  # a layer is decoded again and again
                 self.entries.put(upgrade_entry(table))
                 self.revision = object()
         self._stored = tables

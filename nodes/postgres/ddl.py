@@ -18,7 +18,6 @@ import msgspec
 from nodes.core.engine import Evaluator
 from nodes.postgres import grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
-from nodes.postgres.bodies import refuse_markers, restored_function
 from nodes.postgres.collations import check_locale
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter, leave
@@ -31,7 +30,8 @@ from nodes.postgres.creation import (
     refuse_other_sessions,
     with_temp_schema,
 )
-from nodes.postgres.database import EmbeddedDatabase, ObjectNames
+from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.descriptions import describe_after, describe_before
 from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
 from nodes.postgres.reloading import refuse_unloadable
@@ -43,7 +43,6 @@ from nodes.sql.catalog import Catalog, closure
 from nodes.sql.databases import DEFAULT_LOCALE
 from nodes.sql.ddl.databases import DatabasePlanner
 from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
-from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, plan_change, plan_clean_up, plan_truncation
 from nodes.sql.ddl.system import is_system_change, plan_system_change
@@ -205,7 +204,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             id for id, each in existing.items() if each.name in names or (each.kind == INDEX and each.table in names)
         ]
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
-        before, shard_by = _describe(database, existing, ids), dict[str, tuple[str, ...]]()
+        before, shard_by = describe_before(database, ids), dict[str, tuple[str, ...]]()
         if prelude := public_schema.prelude_sql(database, self.request.statements, names):
             database.connection.run(prelude)
         is_restore = self.request.is_restore
@@ -220,7 +219,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        after = _describe(database, objects, [id for id in objects if id in before or id not in existing])
+        after = describe_after(database, objects, before)
         old_names = {each.name for each in before.values()}
         refuse_other_sessions([each for each in after.values() if each.name not in old_names], self.request.context)
         if database.connection.is_watched and not is_restore:
@@ -336,28 +335,6 @@ def _refuse_disabled_keys(entries: Catalog, ddl: str) -> None:
     disables_all = any(words[at : at + 3] == ["disable", "trigger", "all"] for at in range(len(words)))
     if disables_all and any(map(entries.foreign_keys, entries.mentioned(text.identifiers_in(ddl)))):
         raise NotSupported("DISABLE TRIGGER ALL on a table with foreign keys: use DISABLE TRIGGER USER")
-
-
-def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) -> dict[str, PgObject]:
-    values = ", ".join(f"({id}::oid, {quote_literal(objects[id].kind)})" for id in ids)
-    query = f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v"
-    rows = database.connection.rows(query) if ids else []
-    found = {id: msgspec.json.decode(row[0], type=PgObject) for id, row in zip(ids, rows, strict=True)}
-    extensions = database.extensions_of({str(id) for each in found.values() for id in each.depends_on} - objects.keys())
-    for id, each in found.items():
-        each.depends_on = [int(extensions.get(str(other), other)) for other in each.depends_on]
-        each.kind, each.name, each.short_name, _ = objects[id]
-        if each.kind in ROUTINES and (stored := database.entry_of(id)):
-            each.script = restored_function(each.script, stored.script)
-        if each.kind in ROUTINES:
-            refuse_markers(each.script)
-        if each.kind == TABLE and (stored := database.entry_of(id)):
-            each.on_commit = stored.on_commit
-        tables = [objects[str(other)].name for other in each.tables]
-        others = {objects[str(other)].name for other in each.depends_on if str(other) in objects}
-        each.dependency_names = tables + sorted(others - {each.name, *tables})
-    grants.describe(database, found)
-    return found
 
 
 class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):

@@ -71,7 +71,8 @@ class _WorkerState:
         try:
             yield
         finally:
-            self._close([key for key in self._open if key[0] == self.database_name])
+            for key in [key for key in self._open if key[0] == self.database_name]:
+                self._open[key].connection.release()
             self.database_name = ""
 
     @contextmanager
@@ -93,9 +94,12 @@ class _WorkerState:
 
     def connected(self, detail: DatabaseDef) -> EmbeddedDatabase:
         key = self.database_name, suffix_of(detail)
+        if key in self._open:
+            self._open[key].connection.reacquire()
         self._close([each for each, database in self._open.items() if not database.connection.is_open])
         if (found := self._open.pop(key, None)) is None:
-            self._close(list(self._open)[: 1 - MAX_CONNECTIONS])
+            tools_first = sorted(self._open, key=lambda each: each[0] in ("", CACHE_DATABASE))
+            self._close(tools_first[: 1 - MAX_CONNECTIONS])
             # A user waits only for that user's own queries.
             is_for_tools = self.database_name not in ("", CACHE_DATABASE)
             with nullcontext() if is_for_tools else self.maintenance():

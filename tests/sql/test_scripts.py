@@ -27,6 +27,7 @@ LONG_SCRIPTS = (
     "routine_definitions",
     "routine_surroundings",
     "reloading",
+    "small_changes",
     "routine_edge_cases",
     "inline",
     "names",

@@ -470,8 +470,8 @@ CREATE FUNCTION pg_catalog.txstore_constraint_comment(c pg_constraint) RETURNS t
 CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE plpgsql AS $$ BEGIN RETURN (
     SELECT coalesce(json_agg(json_build_object(
         'number', attnum, 'name', attname, 'type', pg_basetype(atttypid)::oid::int8,
-        'not_null', attnotnull AND NOT EXISTS (SELECT FROM pg_constraint
-            WHERE conrelid = attrelid AND contype = 'n' AND conkey[1] = attnum AND NOT convalidated),
+        'not_null', attnotnull AND attnum NOT IN (
+            SELECT conkey[1] FROM pg_constraint WHERE conrelid = id AND contype = 'n' AND NOT convalidated),
         'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
         'folded_by', (SELECT oid FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic),
         'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,

@@ -8,3 +8,31 @@ CREATE FUNCTION pg_catalog.txstore_list_objects(ids oid[], newest oid)
     FROM (SELECT * FROM txstore_objects AS o WHERE o.id = ANY(ids)
         UNION SELECT * FROM txstore_objects AS o WHERE o.id > newest) AS o ORDER BY o.id;
 END $$;
+
+-- Returns a text for each table, index or sequence, which changes with any of its rows that txstore_describe or
+-- txstore_privileges reads (descriptions.py). A new index or foreign key does not change that of its table.
+CREATE FUNCTION pg_catalog.txstore_row_versions(ids oid[]) RETURNS TABLE (id oid, versions text) STABLE LANGUAGE plpgsql
+    SET plan_cache_mode = force_generic_plan SET enable_seqscan = off SET enable_bitmapscan = off
+    SET enable_hashjoin = off SET enable_mergejoin = off AS $$ BEGIN RETURN QUERY
+    SELECT c.oid, concat_ws(' ', c.oid::regclass, indrelid::regclass, i.xmin, i.ctid,
+        CASE relkind WHEN 'r' THEN (to_jsonb(c) - '{relhasindex, relhastriggers}'::text[])::text ELSE concat(c.xmin, c.ctid) END,
+        CASE relkind WHEN 'S' THEN (SELECT concat(xmin, ctid, pg_get_sequence_data(c.oid)) FROM pg_sequence WHERE seqrelid = c.oid) END,
+        (SELECT string_agg(concat(xmin, ctid), '') FROM (
+            SELECT xmin, ctid FROM pg_attribute WHERE attrelid = c.oid
+            UNION ALL SELECT xmin, ctid FROM pg_attribute WHERE attrelid = indrelid
+                AND (attnum = ANY(indkey) OR coalesce(indexprs, indpred) IS NOT NULL)
+            UNION ALL SELECT xmin, ctid FROM pg_attrdef WHERE adrelid = c.oid
+            UNION ALL SELECT xmin, ctid FROM pg_description WHERE objoid = c.oid
+            UNION ALL SELECT xmin, ctid FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid
+            UNION ALL SELECT xmin, ctid FROM pg_depend WHERE relkind = 'r' AND refclassid = 'pg_class'::regclass
+                AND refobjid = c.oid AND classid::int8 = 'pg_class'::regclass::int8  -- the cast rules out the wrong index
+                AND (SELECT true FROM pg_sequence WHERE seqrelid = objid))),
+        (SELECT string_agg(concat(xmin, ctid, ARRAY(SELECT description FROM pg_description WHERE objoid = k.oid)), '')
+            FROM pg_constraint AS k WHERE conrelid = coalesce(indrelid, c.oid) AND CASE relkind
+                WHEN 'i' THEN conindid = c.oid ELSE contype IN ('c', 'n') OR NOT conenforced END))
+    FROM pg_class AS c LEFT JOIN LATERAL (SELECT xmin, ctid, indrelid, indkey, indexprs, indpred FROM pg_index
+        WHERE indexrelid = c.oid OFFSET 0) AS i ON true
+    WHERE c.oid = ANY(ids) AND relkind IN ('r', 'i', 'S');
+END $$;
+REVOKE EXECUTE ON FUNCTION txstore_row_versions FROM PUBLIC;
+GRANT EXECUTE ON FUNCTION txstore_row_versions TO txstore;

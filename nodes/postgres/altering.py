@@ -1,0 +1,65 @@
+"""Finds the ALTER TABLE that leads from one script of an empty table to the next.
+
+Without it, each new column would make an embedded database drop the table, and load all its indexes and foreign keys
+again. The result must be what the new script creates. So no column is dropped, which would leave a gap in the numbers,
+and none is added together with its default, which PostgreSQL would evaluate.
+"""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from typing import NamedTuple
+
+from txstore.protocol.lexer import tokenize
+
+
+class _Part(NamedTuple):
+    """Holds a column or a CHECK. `sql` lacks the `default`."""
+
+    name: str
+    sql: str
+    default: str
+
+
+def alter_table_sql(sql_name: str, old_script: str, new_script: str) -> str:
+    """Returns "" unless the scripts differ only in defaults, and in added columns and CHECKs."""
+    head = f"CREATE TABLE {sql_name} ("
+    if not (old_script.startswith(head) and new_script.startswith(head)):
+        return ""
+    old_columns, old_checks, old_rest = _split(old_script.removeprefix(head))
+    columns, checks, rest = _split(new_script.removeprefix(head))
+    if rest != old_rest or len(columns) < len(old_columns) or not set(checks).issuperset(old_checks):
+        return ""
+    actions = []
+    for old, new in zip_longest(old_columns, columns):
+        if old is None and " GENERATED " not in new.sql:
+            actions.append(f"ADD COLUMN {new.sql}")
+        elif old is None or old.sql != new.sql:
+            return ""
+        if new.default != (old.default if old else ""):
+            actions.append(f"ALTER COLUMN {new.name} {f'SET{new.default}' if new.default else 'DROP DEFAULT'}")
+    actions += [f"ADD {each.sql}" for each in checks if each not in old_checks]
+    return "; ".join([f"ALTER TABLE {sql_name} {each}" for each in actions])
+
+
+def _split(script: str) -> tuple[list[_Part], list[_Part], str]:
+    """Returns the columns, the CHECKs, and what follows them. `script` begins within their parentheses."""
+    tokens, parts = tokenize(script), list[_Part]()
+    depth = first = opened = 0
+    default = slice(0, 0)
+    for at, token in enumerate(tokens):
+        if not depth and token.text in (",", ")"):
+            start, end = tokens[first].start, token.start
+            sql = script[start : default.start] + script[default.stop : end] if default.stop else script[start:end]
+            parts += [_Part(script[start : tokens[first].end], sql, script[default])] if sql else []
+            first, default = at + 1, slice(0, 0)
+            if token.text == ")":
+                break
+        elif token.text == "(":
+            opened, depth = opened if depth else at, depth + 1
+        elif token.text == ")":
+            depth -= 1
+            if not depth and tokens[opened - 1].text == "default":
+                default = slice(tokens[opened - 2].end, token.end)
+    checks = [each for each in parts if each.name == "CONSTRAINT"]
+    return [each for each in parts if each not in checks], checks, script[tokens[first - 1].end :]
