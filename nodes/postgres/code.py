@@ -37,7 +37,7 @@ from nodes.sql.gather.nested import Executions, NestedPlanner
 from nodes.sql.gather.planner import INSERT, SEQUENCE_STATES, without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
-from nodes.sql.plan import GatherPlan, Scan, TriggerEvent
+from nodes.sql.plan import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
 from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.schema import DEFERRABLE, DEFERRED, IMMEDIATE, ROUTINES, SEQUENCE, TABLE, VIEW, SequenceState, TableDef
 from nodes.sql.tree import Node
@@ -61,6 +61,7 @@ class Footprint(msgspec.Struct, array_like=True, frozen=True):
 
     written: list[str]
     sequences: list[str]
+    exact_keys: set[str]  # see `Discovery`
 
 
 class Discovery(msgspec.Struct, array_like=True):
@@ -126,11 +127,14 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context)
 
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
-        work, footprint = self.task.work, self.discovery.footprint
-        work = work if footprint is None else _expecting(database, work, footprint)
+        work, discovery = self.task.work, replace(self.discovery, footprint=None)
+        if (footprint := self.discovery.footprint) is not None:
+            work = _expecting(database, work, footprint)
+            keys = _immediate_keys(work, work.gathered.plan, discovery)
+            discovery.exact_keys = footprint.exact_keys & {each.key.name for each in keys}
         run = _SpilledRun(database, self.task) if self.is_spilled else _Run(database, work)
         whole = {at for at, names in enumerate(self.task.files) if names}
-        return run.discover(replace(self.discovery, footprint=None), self.is_spilled, whole)
+        return run.discover(discovery, self.is_spilled, whole)
 
 
 def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Footprint) -> EvaluateGathered:
@@ -172,7 +176,8 @@ class _Run(Evaluation):
             dependencies.add(self._locked_ids, self._before, whole)
             if not self._may_use_any_entry and not (plan := outcome.plan).sets_sequences:
                 written = [plan.tables[at].table.name for at in plan.written]
-                outcome.footprint = Footprint(written, [each.name for each, count in plan.sequences if count])
+                drawn = [each.name for each, count in plan.sequences if count]
+                outcome.footprint = Footprint(written, drawn, discovery.exact_keys)
         return outcome
 
     # -- before the statement
@@ -490,10 +495,9 @@ class _Dependencies:
     def _exact_keys(self) -> set[str]:
         """A check after the whole statement is too late if a handler or a later write could mend the violation."""
         found, operations = set(), self._planner.operations
-        for each in () if self._work.gathered.is_restore else self._planner.plan.references:
+        for each in _immediate_keys(self._work, self._planner.plan, self._discovery):
             may_catch = self._catches and (each.child in operations or each.parent in operations)
-            is_immediate = not is_deferred(self._discovery.modes, each.key.name, each.detail.timing)
-            if (may_catch or self._planner.may_mend(each)) and is_immediate and not each.may_have_orphans:
+            if may_catch or self._planner.may_mend(each):
                 found.add(each.key.name)
         return found
 
@@ -525,6 +529,12 @@ class _Dependencies:
         for each in [each for each in used if each.name.startswith(RESERVED_PREFIX)]:
             raise BadRequest(f"permission denied for table {each.name}", sqlstate="42501")
         outcome.entries = list(dict.fromkeys(outcome.entries + [(e.name, e.id, e.version) for e in used + self._code]))
+
+
+def _immediate_keys(work: EvaluateGathered, plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef]:
+    """Returns the foreign keys that PostgreSQL may check after each nested statement."""
+    valid = [] if work.gathered.is_restore else [each for each in plan.references if not each.may_have_orphans]
+    return [each for each in valid if not is_deferred(discovery.modes, each.key.name, each.detail.timing)]
 
 
 def _parsed(plan: str) -> Node:
