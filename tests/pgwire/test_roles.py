@@ -256,25 +256,25 @@ def test_code_gets_no_rights_from_the_store_or_from_other_sessions(
 @pytest.mark.long
 def test_code_locks_only_what_its_role_may_use(server: SqlServer, connection: psycopg.Connection[Any]) -> None:
     add_user(connection, "trudy")
-    connection.execute("""CREATE TABLE vault (id int PRIMARY KEY); INSERT INTO vault VALUES (1);
+    connection.execute("""CREATE TABLE hoard (id int PRIMARY KEY); INSERT INTO hoard VALUES (1);
         CREATE TABLE door (id int PRIMARY KEY); INSERT INTO door VALUES (1); GRANT ALL ON door TO trudy;
         CREATE TABLE hinge (id int REFERENCES door ON DELETE CASCADE); INSERT INTO hinge VALUES (1);
         CREATE TABLE visits (id int);
         CREATE FUNCTION visit() RETURNS bigint SECURITY DEFINER LANGUAGE plpgsql AS $$ BEGIN
-            INSERT INTO visits VALUES (1); DELETE FROM visits WHERE false; RETURN (SELECT count(*) FROM vault); END $$;
-        CREATE FUNCTION peek() RETURNS int SECURITY DEFINER LANGUAGE sql AS 'SELECT max(id) FROM vault'""")
+            INSERT INTO visits VALUES (1); DELETE FROM visits WHERE false; RETURN (SELECT count(*) FROM hoard); END $$;
+        CREATE FUNCTION peek() RETURNS int SECURITY DEFINER LANGUAGE sql AS 'SELECT max(id) FROM hoard'""")
     attacks = (
-        "PERFORM visit(); DELETE FROM vault",
-        "PERFORM visit(); INSERT INTO vault VALUES (1)",
+        "PERFORM visit(); DELETE FROM hoard",
+        "PERFORM visit(); INSERT INTO hoard VALUES (1)",
         "PERFORM visit(); PERFORM FROM visits",
-        "PERFORM visit(); OPEN c FOR DELETE FROM vault RETURNING 1",
-        "DELETE FROM door; DELETE FROM vault",
+        "PERFORM visit(); OPEN c FOR DELETE FROM hoard RETURNING 1",
+        "DELETE FROM door; DELETE FROM hoard",
         "DELETE FROM door; DELETE FROM hinge",
         "DELETE FROM spyhole",
     )
     block = "DO $$ DECLARE c refcursor; BEGIN {}; EXCEPTION WHEN OTHERS THEN END $$".format
     with server.connect("trudy") as trudy:
-        trudy.execute("CREATE TEMP VIEW spyhole AS TABLE vault")
+        trudy.execute("CREATE TEMP VIEW spyhole AS TABLE hoard")
         assert {sql: outcome(trudy, block(sql)) for sql in attacks} == dict.fromkeys(attacks, "0A000")
         assert trudy.execute("SELECT visit(), peek()").fetchall() == [(1, 1)]
         trudy.execute(block("DELETE FROM door"))
