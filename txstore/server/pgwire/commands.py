@@ -266,7 +266,9 @@ class TokenStream:
                 raise TooLarge(f"the values of a command have at most {MAX_VALUE_CHARACTERS} characters")
             return value
         if _STRING.fullmatch(word):
-            return _string(self.next())
+            _, start, end = self.command.tokens[self.at]  # its text is in lower case if it has dollar quotes
+            self.at += 1
+            return _string(self.command.sql[start:end])
         if word in ("-", "+") or word[:1].isdigit():
             number = self.take("-", "+").strip("+") + (self.next().lstrip("0") or "0")
             return f"{number}.{self.next()}" if self.take(".") else number
