@@ -12,6 +12,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution.code import CodeExecutor
 from tests.sim.env.timeline import MS
 from tests.sim.shop.model import SCHEMA
 from tests.sim.simulation import Simulation
@@ -171,3 +173,28 @@ def test_of_two_workers_that_choose_the_same_free_row_one_chooses_again(simulati
     for each in workers:
         each.roll_back()
     assert sorted(claimed) == [[[1]], [[2]]]
+
+
+def test_code_joins_the_row_that_it_has_locked_and_not_the_one_that_it_has_peeked_at(
+    simulation: Simulation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    body = "SELECT mail FROM orders LEFT JOIN owners ON owners.id = owner WHERE orders.id = 1"
+    function = f"CREATE FUNCTION claim() RETURNS text LANGUAGE sql AS '{body} FOR UPDATE OF orders SKIP LOCKED'"
+    simulation._until_committed([("schema", [function])])
+    lock_peeked, pauses = CodeExecutor._lock_peeked, []
+
+    async def pause_once(*arguments: Any) -> bool:
+        if not pauses:
+            pauses.append(Future())
+            await pauses[0]
+        return await lock_peeked(*arguments)
+
+    monkeypatch.setattr(CodeExecutor, "_lock_peeked", pause_once)
+    worker = Transaction(simulation, "SELECT claim()")
+    while not pauses and not worker.response:
+        simulation.cluster.run(2 * MS)
+    simulation._until_committed([("schema", ["UPDATE orders SET owner = 3 WHERE id = 1"])])
+    pauses[0].resolve(None)
+    assert as_received(worker.wait()[0])[0].rows == [["c"]]
+    worker.roll_back()
+    simulation._until_committed([("schema", ["UPDATE orders SET owner = 1 WHERE id = 1"])])

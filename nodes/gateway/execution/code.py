@@ -57,6 +57,7 @@ class CodeExecutor(SpillingExecutor):
             self._reads.log = None
         self.replay: list[Replayed] = []
         self._known: set[bytes] = set()  # `Discovery.known` before the last run
+        self._peeked: dict[int, list[bytes]] = {}  # the rows that SKIP LOCKED could choose in the last run
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all
 
     async def _run_at_any_size(self) -> GatherResult:
@@ -92,7 +93,8 @@ class CodeExecutor(SpillingExecutor):
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
         rows = [list(each) for each in self._rows]
-        for at, (_, peeked) in self._discovery.peeked.items():
+        self._peeked = {at: packed for at, (_, packed) in self._discovery.peeked.items()}
+        for at, peeked in self._peeked.items():
             rows[at] = peeked + rows[at]  # the later version of a row counts
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
@@ -200,14 +202,17 @@ class CodeExecutor(SpillingExecutor):
         return plan
 
     async def _lock_peeked(self, plans: list[ReadPlan]) -> bool:
-        """Returns whether it has got any row."""
-        total = 0
+        """Returns whether it has got any row, and none has changed. A changed row may have other partners in a join, so
+        all scans must be read again."""
+        total, has_changed = 0, False
         for plan, fetched in zip(plans, await self._add_rows(plans), strict=True):
             count = 0 if fetched is None else len(fetched.packed)
             total += count
             if (table := self._position(plan.table.id)) in self._wanted:
                 self._wanted[table] -= count
-        return total > 0
+            if fetched is None or await self._reads.compute(NewRows(plan.table, self._peeked[table], fetched.packed)):
+                self._known, has_changed = set(), True
+        return total > 0 and not has_changed
 
     def _add_peeked(self, at: int, fetched: Fetched) -> None:
         scan, peeked = self._plan.scans[at], self._discovery.peeked
