@@ -204,6 +204,26 @@ def test_a_programs_process_group_ends_with_it(supervise, tmp_path):
     eventually(lambda: not is_alive(grandchild))
 
 
+def test_a_stop_waits_for_a_grandchild_that_cleans_up(supervise, tmp_path):
+    cleans_up = f"""
+import os, signal, threading
+from pathlib import Path
+ended, held = os.pipe()
+if os.fork():
+    signal.pause()
+os.setpgrp()
+os.close(held)
+Path({str(tmp_path / "grandchild")!r}).write_text(str(os.getpid()))
+os.read(ended, 1)
+threading.Event().wait(0.2)
+"""
+    up = supervise(program(tmp_path, "a", cleans_up))
+    grandchild = pid_in(tmp_path / "grandchild")
+    up.terminate()
+    up.wait(TIMEOUT_S)
+    assert not is_alive(grandchild)
+
+
 def test_a_long_log_is_cut_and_its_last_part_kept(supervise, tmp_path):
     writes = "import os, signal\nos.ftruncate(1, 200_001)\nsignal.pause()"
     supervise(program(tmp_path, "a", writes))

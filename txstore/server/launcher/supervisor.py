@@ -24,6 +24,8 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
+import psutil
+
 from txstore.errors import TRANSIENT_ERRNOS
 from txstore.server.config.data_dir import write_atomically
 
@@ -32,6 +34,7 @@ MAX_LOG_BYTES = 10 * 1024 * 1024
 STOP_S = 5.0
 MIN_UPTIME_S = 10.0
 POLL_INTERVAL_S = 1.0
+EXIT_POLL_S = 0.02  # no signal reports the end of a grandchild
 RUNNING, DOWN, DONE = "running", "down", "done"
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -109,7 +112,9 @@ class Supervisor:
             self._wake.recv(4096)
 
     def _stop(self) -> None:
-        """Sends SIGTERM to all children, waits up to STOP_S, and then kills their process groups."""
+        """Sends SIGTERM to all children, waits up to STOP_S, and then kills their process groups. It waits as long
+        again for the processes that these have started, which do not end in the same instant."""
+        descendants = psutil.Process().children(recursive=True)
         before, deadline = self._signals, time.monotonic() + STOP_S
         for child in self._children:
             child.terminate()
@@ -119,6 +124,15 @@ class Supervisor:
             self._sleep(min(left_s, POLL_INTERVAL_S))
         for child in self._children:
             child.reap()
+        deadline = time.monotonic() + STOP_S
+        while any(map(_is_running, descendants)) and self._signals == before and time.monotonic() < deadline:
+            self._sleep(EXIT_POLL_S)
+
+
+def _is_running(process: psutil.Process) -> bool:
+    with suppress(psutil.Error):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
 
 
 class _Child:
