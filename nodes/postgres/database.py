@@ -384,8 +384,8 @@ class EmbeddedDatabase:
             )
             for each in entries
         }
-        has_checks = not self._is_for_tools and any(each.kind == FOREIGN_KEY for each in entries)
-        disarm = ["CALL txstore_disable_fk_checks()"] if has_checks else []
+        keys = [each for each in entries if each.kind == FOREIGN_KEY and not self._is_for_tools]
+        disarm = [*map(self._order_sql, keys), "CALL txstore_disable_fk_checks()"] if keys else []
         scripts = map(self._adapted, map(self._script, entries))
         insert = _insert_sql(loaded)
         needed = {dep for each in entries for dep in self.entries.dependencies(each) if dep.name in self._loaded}
@@ -397,6 +397,10 @@ class EmbeddedDatabase:
         self._loaded |= loaded
         self._scripts |= {each.name: each.script for each in entries}
         self._forget_descriptions(loaded.values())
+
+    def _order_sql(self, key: TableDef) -> str:
+        table = self.entries.by_name[key.depends_on[0]]
+        return f"CALL txstore_order_actions({_list([table.sql_name, key.short_name])}, {key.id})"
 
     def _adapted(self, script: str) -> str:
         return script_with_keywords(script) if self._is_for_tools else script_with_calls(script)

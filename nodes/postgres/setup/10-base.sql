@@ -249,6 +249,16 @@ DECLARE each record; BEGIN
     LOOP EXECUTE format('ALTER TABLE %s DISABLE TRIGGER %I', each.tgrelid, each.tgname); END LOOP;
 END $$;
 
+-- Foreign keys act in the order of their triggers' names. That must follow their `entry` ids, not the order of loading.
+CREATE PROCEDURE pg_catalog.txstore_order_actions(child regclass, key name, entry int8) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE each record; BEGIN
+    FOR each IN SELECT oid, tgrelid::regclass, tgname FROM pg_trigger WHERE starts_with(tgname, 'RI_ConstraintTrigger_a_')
+        AND tgconstraint = (SELECT oid FROM pg_constraint WHERE conrelid = child AND conname = key)
+    LOOP EXECUTE format('ALTER TRIGGER %I ON %s RENAME TO "RI_ConstraintTrigger_a_%s_%s"',
+        each.tgname, each.tgrelid, lpad(entry::text, 20, '0'), each.oid); END LOOP;
+END $$;
+
 -- Keeps ALTER TABLE from checking the existing foreign keys again.
 CREATE PROCEDURE pg_catalog.txstore_invalidate_fks() SECURITY DEFINER LANGUAGE sql
     SET search_path = pg_catalog, pg_temp AS

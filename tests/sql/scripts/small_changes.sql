@@ -42,3 +42,21 @@ SELECT pg_get_serial_sequence('small', 'n')
 -- Planning looks up a name that the text does not have.
 CREATE TABLE unnamed (id INT)
 SELECT relname FROM pg_class WHERE oid = ('unn' || 'amed')::regclass
+-- Foreign keys act in the order of their creation, even if only one of them was loaded again.
+CREATE TABLE owners (id INT PRIMARY KEY)
+CREATE TABLE owned (id INT CONSTRAINT older REFERENCES owners ON DELETE CASCADE, CONSTRAINT "Newer" FOREIGN KEY (id) REFERENCES owners ON DELETE SET NULL)
+INSERT INTO owners VALUES (1), (2), (3), (4)
+INSERT INTO owned TABLE owners
+DELETE FROM owners WHERE id = 1
+COMMENT ON CONSTRAINT older ON owned IS 'x'
+DELETE FROM owners WHERE id = 2
+TABLE owned
+BEGIN
+ALTER TABLE owned DROP CONSTRAINT older
+DELETE FROM owners WHERE id = 3
+ROLLBACK
+DELETE FROM owners WHERE id = 3
+TABLE owned
+ALTER TABLE owned DROP CONSTRAINT older, ADD CONSTRAINT older FOREIGN KEY (id) REFERENCES owners ON DELETE CASCADE
+DELETE FROM owners WHERE id = 4
+TABLE owned
