@@ -14,6 +14,7 @@ from psycopg.errors import ProgramLimitExceeded
 from tests.support.backups import back_up, restore_from
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.sql_server import SqlServer
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S
 from txstore.client import Cluster
 from txstore.protocol.limits import MAX_ROW_BYTES
@@ -71,7 +72,7 @@ def back_up_and_restore(db: Connection, client: Cluster, folder: Path) -> None:
 
 @pytest.mark.parametrize(
     ("kind", "size"),
-    [("bytes", 3_000_000), *(pytest.param(each, MAX_BODY, marks=pytest.mark.alone) for each in PATTERNS)],
+    [long("bytes", 3_000_000), *(pytest.param(each, MAX_BODY, marks=pytest.mark.alone) for each in PATTERNS)],
 )
 def test_a_wide_row_is_written_restored_and_deleted(
     db: Connection, client: Cluster, tmp_path: Path, kind: str, size: int

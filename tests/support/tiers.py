@@ -25,7 +25,6 @@ FOLDERS_OF_WORKERS = (
     (
         "tests/pgwire/",
         "tests/api/",
-        "tests/client/",
         "tests/e2e/databases/",
         "tests/e2e/deployment/",
         "tests/e2e/hosts/",

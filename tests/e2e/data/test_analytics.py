@@ -95,6 +95,7 @@ def test_the_command_unloads_one_shard(testbed: AnalyticsTestbed, client: Cluste
     assert 0 < len(ids) < len(NUMBERS)
 
 
+@pytest.mark.long
 def test_a_task_runs_again_on_the_same_snapshot_when_its_worker_is_killed(
     testbed: AnalyticsTestbed, client: Cluster, tmp_path: Path
 ) -> None:

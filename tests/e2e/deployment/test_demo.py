@@ -22,6 +22,8 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest
 from txstore.server.config.data_dir import DataDir
 
+pytestmark = pytest.mark.long
+
 CHECKS = 6
 
 
@@ -101,7 +103,6 @@ def test_a_node_is_killed_and_comes_back_and_the_proof_holds(up: Up) -> None:
     assert len([node for node in before if before[node] != after[node]]) == 1
 
 
-@pytest.mark.long
 def test_it_may_be_run_again_with_the_same_and_with_other_numbers(up: Up, client: Cluster) -> None:
     for accounts in (900, 300, 300):
         status, output = run(
@@ -113,7 +114,6 @@ def test_it_may_be_run_again_with_the_same_and_with_other_numbers(up: Up, client
         assert client.query("SELECT COUNT(*) FROM demo_accounts")[0][0] == accounts
 
 
-@pytest.mark.long
 def test_no_node_is_killed_without_confirmation(up: Up) -> None:
     before = [node_pid(up.data_dir, node) for node in (1, 2, 3)]
     status, output = run(up.data_dir.path, "--accounts", "100", "--seconds", "3", "--clients", "1")
@@ -122,7 +122,6 @@ def test_no_node_is_killed_without_confirmation(up: Up) -> None:
     assert [node_pid(up.data_dir, node) for node in (1, 2, 3)] == before
 
 
-@pytest.mark.long
 def test_the_proof_detects_extra_money(up: Up, client: Cluster) -> None:
     process = start_transfers(up.data_dir, client, "--seconds", "5")
     client.execute("UPDATE demo_accounts SET balance = balance + 1 WHERE id = 7", timeout=TIMEOUT_S)
@@ -132,7 +131,6 @@ def test_the_proof_detects_extra_money(up: Up, client: Cluster) -> None:
     assert "The proof does not hold." in output
 
 
-@pytest.mark.long
 def test_ctrl_c_ends_the_transfers_early_and_still_proves_them(up: Up, client: Cluster) -> None:
     process = start_transfers(up.data_dir, client, "--seconds", "60")
     second = run(up.data_dir.path, "--accounts", "100", "--no-kill")
@@ -145,7 +143,6 @@ def test_ctrl_c_ends_the_transfers_early_and_still_proves_them(up: Up, client: C
     assert output.count("✔") == CHECKS
 
 
-@pytest.mark.long
 def test_the_next_run_works_after_ctrl_c_during_loading(up: Up, client: Cluster) -> None:
     process = start_demo(up.data_dir.path, "--accounts", "200000", "--no-kill")
     eventually(lambda: has_rows(client, "demo_accounts", 2_000))
@@ -165,14 +162,12 @@ def test_the_next_run_works_after_ctrl_c_during_loading(up: Up, client: Cluster)
         long(["--clients", "0"], "from 1 to"),
     ],
 )
-@pytest.mark.long
 def test_invalid_options_are_refused(tmp_path: Path, options: list[str], message: str) -> None:
     status, output = run(tmp_path / "nowhere", *options)
     assert status == 2
     assert message in output
 
 
-@pytest.mark.long
 def test_without_a_cluster_it_says_how_to_start_one(tmp_path: Path, up: Up) -> None:
     status, output = run(tmp_path / "nowhere", "--yes")
     assert status == 2

@@ -11,6 +11,7 @@ import pytest
 from tests.e2e.faults.elections import epochs
 from tests.support import bank
 from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually
 from txstore.client import Cluster
 from txstore.errors import NotFound, Unavailable
@@ -43,7 +44,7 @@ def increment(client: Cluster, shards: int) -> None:
     assert client.execute_many([(bank.INCREMENT, [row]) for row in rows], expect_rows=1).state == "committed"
 
 
-@pytest.mark.parametrize("group", ["s1", "c2", "s0", "c1"])
+@pytest.mark.parametrize("group", ["s1", "c2", long("s0"), long("c1")])
 def test_leadership_moves_to_the_requested_node_and_back(
     local_cluster: LocalCluster, client: Cluster, group: str
 ) -> None:

@@ -18,6 +18,8 @@ from tests.support.rest import ApiClient, check_problem
 from tests.support.web import WebServer
 from txstore.server.accounts.password_forms import USER_AT_ADDRESS
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def redis() -> Iterator[Redis]:

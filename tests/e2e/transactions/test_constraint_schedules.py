@@ -77,7 +77,7 @@ def clients(local_cluster: LocalCluster) -> Iterator[dict[str, Cluster]]:
         client.close()
 
 
-@pytest.mark.parametrize("name", sampled(SCHEDULES, 5))
+@pytest.mark.parametrize("name", sampled(SCHEDULES, 10))
 def test_a_schedule_is_serial(local_cluster: LocalCluster, clients: dict[str, Cluster], name: str) -> None:
     schedule = SCHEDULES[name]
     committed = set()

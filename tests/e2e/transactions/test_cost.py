@@ -10,8 +10,9 @@ import psutil
 import pytest
 
 from tests.support.cluster import LocalCluster, running_cluster
-from tests.support.tiers import long
 from txstore.client import Cluster
+
+pytestmark = pytest.mark.long
 
 RUNS = 100
 WATERMARK_ENTRIES = 1  # a leader may write one watermark entry, regardless of the load
@@ -76,7 +77,7 @@ def test_a_point_read_writes_no_entry_and_syncs_nothing(local_cluster: LocalClus
 
 
 @pytest.mark.usefixtures("cost_table")
-@pytest.mark.parametrize("locking", ["", long(" FOR SHARE"), long(" FOR UPDATE")])
+@pytest.mark.parametrize("locking", ["", " FOR SHARE", " FOR UPDATE"])
 def test_an_interactive_transaction_that_only_reads_writes_no_entry(
     local_cluster: LocalCluster, locking: str, is_quiet: bool
 ) -> None:
@@ -97,7 +98,6 @@ def test_an_interactive_transaction_that_only_reads_writes_no_entry(
         assert syncs < RUNS
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("cost_table")
 def test_an_interactive_transaction_that_may_have_written_is_prepared(local_cluster: LocalCluster) -> None:
     """Every participant prepares, although the write was rolled back to a savepoint."""

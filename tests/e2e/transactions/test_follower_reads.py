@@ -10,11 +10,12 @@ from uuid import uuid4
 import pytest
 
 from tests.support.cluster import LocalCluster
-from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest, Unavailable
 from txstore.protocol.requests import Reply
+
+pytestmark = pytest.mark.long
 
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM near ORDER BY id"
@@ -57,7 +58,7 @@ def others_paused(cluster: LocalCluster, node: int) -> Iterator[None]:
             cluster.resume(other)
 
 
-@pytest.mark.parametrize("node", [1, long(3)])
+@pytest.mark.parametrize("node", [1, 3])
 def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
     local_cluster: LocalCluster, insert_ts: int, node: int
 ) -> None:
@@ -81,7 +82,7 @@ def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
         assert after.results[0].rows == [[id, value] for id in ROWS]
 
 
-@pytest.mark.parametrize("node", [1, long(3)])
+@pytest.mark.parametrize("node", [1, 3])
 def test_a_node_rereads_a_closed_timestamp_while_all_others_are_stopped(
     local_cluster: LocalCluster, insert_ts: int, node: int
 ) -> None:
