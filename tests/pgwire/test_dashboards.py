@@ -79,5 +79,8 @@ def test_a_reader_explores_the_store_as_it_would_postgresql(server: SqlServer, d
     with psycopg.connect(database, autocommit=True) as theirs, server.connect() as admin:
         for each in (theirs, admin):
             responses(each, [SCHEMA, ROWS])
+        with psycopg.connect(database, autocommit=True) as owner:
+            assert responses(admin, METABASE) == responses(owner, METABASE)
+        theirs.execute("SET ROLE pg_read_all_data")  # information_schema hides the constraints from such a role
         with server.connect("reader", options="-c extra_float_digits=2 -c datestyle=ISO,MDY") as ours:
             assert responses(ours, GRAFANA + METABASE) == responses(theirs, GRAFANA + METABASE)
