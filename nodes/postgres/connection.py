@@ -145,7 +145,8 @@ class PostgresConnection:
                 if _state_of(self._slot) & _TAINTED:
                     raise _lost()
                 path.touch()  # see `_drop_unused`
-                self.run("")
+                self.send("")  # `run` would leave the database tainted if the session has ended
+                list(self._results())
             except (OSError, PostgresLost):
                 self.close()
 

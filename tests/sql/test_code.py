@@ -59,6 +59,21 @@ def test_code_that_outruns_the_sandbox_leaves_nothing_behind(is_examined):
         assert connection.rows("SELECT to_regclass('s.loot')") == [[""]]
 
 
+def test_workers_that_take_turns_keep_a_database_with_code():
+    """pg_dump relies on its object ids."""
+    embedded_postgres.start()
+    query = "SELECT oid FROM txstore_real_pg_database WHERE datname = 'shared'"
+    with closing(PostgresConnection(space.root, "shared")) as first:
+        first.watch()
+        before = first.rows(query)
+        first.release()
+        PostgresConnection(space.root, "shared").close()
+        first.reacquire()
+        assert not first.is_open
+    with closing(PostgresConnection(space.root, "shared")) as again:
+        assert again.rows(query) == before
+
+
 def test_a_trigger_reads_only_the_rows_that_it_looks_for(store):
     store.execute("CREATE TABLE t (id INT PRIMARY KEY, next INT)")
     store.execute("INSERT INTO t SELECT n, n + 1 FROM generate_series(1, 300) AS n")
