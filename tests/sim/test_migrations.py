@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from nodes.constants import Constants
+from nodes.core.txn.participant import spilling
 from tests.sim.checks.catalogs import check_settled
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, until, wait_for_response
@@ -17,7 +18,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.migrations import MigrationWorkload
 from tests.support.tiers import long
 from txstore.errors import StoreError
-from txstore.protocol.messages import COMMIT, ROLLBACK
+from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, SAVEPOINT
 
 PROFILES = ("calm", "crash", "turnover", "partition", "mixed", "disk", "laggard", "network")
 
@@ -74,6 +75,17 @@ def test_a_new_name_is_locked(stage: Stage, end: int, state: str) -> None:
     first.call(end)
     assert sqlstate(second.response()) == state
     second.call(ROLLBACK if state else COMMIT)
+
+
+def test_rows_are_spilled_only_after_the_drop_of_their_table_is_undone(stage: Stage, monkeypatch) -> None:
+    monkeypatch.setattr(spilling, "SPILL_ROWS", 2)
+    txn = stage.begin(2, f"INSERT INTO t VALUES {', '.join(f'({id})' for id in range(3, 21))}")
+    txn.call(SAVEPOINT)
+    txn.rows("DROP TABLE t")
+    txn.rows("CREATE TABLE u (id INT)")
+    txn.call(ROLLBACK_TO)
+    txn.commit()
+    assert stage.rows("SELECT count(*) FROM t") == [[20]]
 
 
 def test_what_a_new_entry_depends_on_can_be_written_but_not_dropped(stage: Stage) -> None:

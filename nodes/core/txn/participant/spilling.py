@@ -91,18 +91,22 @@ class Spiller:
     def prepare_step(self, active: ActiveTxn, base_step: int, callback: Callable[[], None]) -> None:
         """Brings the store to the state of the step `base_step`, spills what is due, and calls `callback`."""
         spills = active.write_sets[base_step].spills if base_step else 0
+        if spills < self._state.spills_of(active.txn):  # the images fit only the definitions that the undo brings back
+            self._run_job(active, spills, [], partial(self.prepare_step, active, base_step, callback))
+            return
         ddl = active.write_sets[base_step].ddl if base_step else None
         batches = self._take_batches(active, SPILL_ROWS) if ddl is None else [*self._take_batches(active, 0), ddl]
-        if not batches and spills == self._state.spills_of(active.txn):
+        if not batches:
             callback()
             return
+        active.write_sets[base_step] = WriteSet(spills + len(batches), active.staged)
+        self._run_job(active, spills, batches, callback)
 
+    def _run_job(self, active: ActiveTxn, spills: int, batches: list[Batch], callback: Callable[[], None]) -> None:
         def ready() -> None:
             active.transition(IDLE)
             callback()
 
-        if batches:
-            active.write_sets[base_step] = WriteSet(spills + len(batches), active.staged)
         active.transition(SPILLING)
         self._start(active.txn, _SpillJob(spills, batches, ready))
 
