@@ -87,6 +87,8 @@ def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) 
             refuse_markers(each.script)
         tables = [objects[str(other)].name for other in each.tables]
         others = {objects[str(other)].name for other in each.depends_on if str(other) in objects}
+        if each.kind == SEQUENCE:  # like any part, an identity sequence needs its table first
+            tables = [it.name for other in each.depends_on if (it := objects.get(str(other))) and it.kind == TABLE][:1]
         each.dependency_names = tables + sorted(others - {each.name, *tables})
     grants.describe(database, found)
     return found

@@ -7,7 +7,7 @@ import re
 
 import msgspec
 
-from nodes.sql.schema import BIGINT, INT, TEXT, VIEW, CheckDef, ColumnDef, IndexDef, TableDef, literal, quote
+from nodes.sql.schema import BIGINT, INT, SEQUENCE, TEXT, VIEW, CheckDef, ColumnDef, IndexDef, TableDef, literal, quote
 from nodes.sql.values import types
 
 _TOKEN = re.compile(r"""'[^']*'|"(?:[^"]|"")*"|\w+|\S""")
@@ -22,6 +22,8 @@ def upgrade_entry(entry: TableDef) -> TableDef:
         return _with_script(entry)
     if entry.kind == VIEW and " CYCLE " in entry.script:
         return msgspec.structs.replace(entry, script=_CYCLE_MARKS.sub(_without_casts, entry.script))
+    if entry.kind == SEQUENCE and entry.depends_on[1:] and entry.depends_on[1].startswith(entry.depends_on[0]):
+        return msgspec.structs.replace(entry, depends_on=entry.depends_on[::-1])  # its schema stood before its table
     keys = entry.detail.keys if isinstance(entry.detail, IndexDef) and not entry.detail.is_unique else ()
     if keys and (keys[0].column, keys[0].type) == (-1, INT) and " USING hash (" in entry.script:
         # It has taken any expression for an INT, so its rows are useless. Like a GIN index, it goes on without any.

@@ -63,7 +63,9 @@ def is_system(each: SchemaObject) -> bool:
 
 def is_part(each: SchemaObject, table: str) -> bool:
     """Returns whether the object is an index or an identity sequence of the table."""
-    return each.kind in ("index", PRIMARY_KEY, SEQUENCE) and each.needs[:1] == [table]
+    if each.kind == SEQUENCE:  # older backups may name its schema first
+        return table in each.needs
+    return each.kind in ("index", PRIMARY_KEY) and each.needs[:1] == [table]
 
 
 def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
