@@ -35,11 +35,20 @@ class NodeDescriptor(msgspec.Struct, array_like=True, frozen=True):
 
 class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
     """Lists the changes to the cluster's nodes since the bootstrap. `leaving` maps a node to its successor (0: any node
-    with room). `removed` holds the numbers of all removed nodes, including initial nodes."""
+    with room). `removed` holds the numbers of all removed nodes, including initial nodes. `deleted` maps each
+    retired shard that no longer has replicas to the timestamp of its split."""
 
     joined: tuple[NodeDescriptor, ...] = ()
     leaving: dict[int, int] = {}
     removed: tuple[int, ...] = ()
+    deleted: dict[int, int] = {}
+
+
+class Split(msgspec.Struct, array_like=True, frozen=True):
+    """A shard has all commits to its slots up to `ts`, and takes no more. Its children begin with these `voters`."""
+
+    ts: int
+    voters: tuple[int, ...]
 
 
 class Members(msgspec.Struct, array_like=True, frozen=True):
@@ -54,6 +63,7 @@ class Members(msgspec.Struct, array_like=True, frozen=True):
     former: tuple[int, ...] = ()
     membership: ClusterMembership = ClusterMembership()
     membership_slot: int = 0
+    split: Split | None = None  # a retired shard has it (docs/architecture/21-splits.md)
 
     @property
     def all(self) -> tuple[int, ...]:
@@ -216,7 +226,8 @@ def _remove_from_cluster(members: Members, node: int) -> Members:
     membership = members.membership
     joined = tuple(descriptor for descriptor in membership.joined if descriptor.node != node)
     leaving = {each: successor * (successor != node) for each, successor in membership.leaving.items() if each != node}
-    return replace(members, membership=ClusterMembership(joined, leaving, (*membership.removed, node)))
+    remaining = replace(membership, joined=joined, leaving=leaving, removed=(*membership.removed, node))
+    return replace(members, membership=remaining)
 
 
 ADD, REMOVE, REPLACE = "add", "remove", "replace"
