@@ -43,7 +43,8 @@ from txstore.protocol.roles import ADMIN
 
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
 SchemaRequest = listing.CatalogRequest | messages.AccessRequest | messages.RolesRequest
-_ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest)  # only operators may send these
+# Only operators may send these.
+_ADMIN_COMMANDS = (messages.TransferLeaderRequest, messages.ChangeNodesRequest, messages.BalancerOrderRequest)
 
 
 class ClientHandler:

@@ -51,6 +51,7 @@ _MESSAGES: dict[type, str] = {
     messages.TraceRequest: MONITOR,
     messages.CommitsRequest: MONITOR,
     messages.MetricsRequest: MONITOR,
+    messages.PlacementRequest: MONITOR,
     messages.ActivityRequest: MONITOR,
     messages.StatisticsRequest: MONITOR,
     messages.TableSizesRequest: MONITOR,

@@ -33,6 +33,7 @@ from txstore.client.transaction import AsyncTransaction, run_with_retries
 from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
+from txstore.protocol.placement import BalancerOrder, ChangeSettings, MoveReplica, PlacementView, SplitShard
 from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
 from txstore.protocol.versions import VersionScan, VersionsPage
@@ -385,6 +386,32 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Replaces a live or dead node with `successor`, which must have been added. Returns once that is recorded; the
         replicas then move in the background."""
         return await self._change_nodes("replace", node, successor, fewer_replicas=False, timeout=timeout)
+
+    async def placement(self, timeout: float | None = None) -> PlacementView:
+        """Returns the nodes, the groups with their sizes and loads, and the balancer's moves and settings."""
+        return (await self._call(messages.PlacementRequest, messages.PlacementResponse, timeout)).view
+
+    async def split_shard(self, shard: str, timeout: float | None = None) -> PlacementView:
+        """Orders a split, and returns once that is recorded. A shard that has split already is no error. Raises
+        NotFound, or BadRequest with the reason why the shard cannot split now."""
+        return await self._order(SplitShard(shard), timeout)
+
+    async def move_replica(self, group: str, source: int, target: int, timeout: float | None = None) -> PlacementView:
+        """Orders a replica from the node `source` to `target`, and returns once that is recorded. Raises NotFound, or
+        BadRequest with the reason. Unless the balancer is paused, it evens out an imbalance that this causes."""
+        return await self._order(MoveReplica(group, source, target), timeout)
+
+    async def configure_balancer(self, timeout: float | None = None, **changes: int) -> PlacementView:
+        """Changes fields of BalancerSettings, as in `is_paused=True` or `replicas=5`. Raises BadRequest."""
+        if not all(isinstance(value, int) and 0 <= value < 1 << 63 for value in changes.values()):
+            raise BadRequest(f"the balancer's settings are whole numbers from 0 on, unlike {changes}; nothing happened")
+        return await self._order(ChangeSettings(changes), timeout)
+
+    async def _order(self, order: BalancerOrder, timeout: float | None) -> PlacementView:
+        response = await self._call(
+            lambda n, ms: messages.BalancerOrderRequest(n, order, ms), messages.PlacementResponse, timeout
+        )
+        return response.view
 
     async def _change_nodes(
         self, action: str, node: int, successor: int, fewer_replicas: bool, timeout: float | None

@@ -272,6 +272,10 @@ class Cluster:
     add_node = _blocking(BaseCluster.add_node)
     remove_node = _blocking(BaseCluster.remove_node)
     replace_node = _blocking(BaseCluster.replace_node)
+    placement = _blocking(BaseCluster.placement)
+    split_shard = _blocking(BaseCluster.split_shard)
+    move_replica = _blocking(BaseCluster.move_replica)
+    configure_balancer = _blocking(BaseCluster.configure_balancer)
 
 
 def read_feed(client: Callable[[], Cluster], table: str, position: AsOf, **options: Any) -> Iterator[Changes]:

@@ -14,6 +14,7 @@ import msgspec
 from txstore.errors import ErrorInfo
 from txstore.protocol import requests
 from txstore.protocol.feed import Changes
+from txstore.protocol.placement import BalancerOrder, PlacementView
 from txstore.protocol.roles import ADMIN, AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample
 from txstore.protocol.versions import VersionScan, VersionsPage
@@ -363,6 +364,27 @@ class ChangeNodesResponse(msgspec.Struct, array_like=True, tag=37):
     nodes: requests.NodeRemovals
 
 
+class PlacementRequest(ClientMessage, array_like=True, tag=245):
+    """Asks the balancer for its view. The answer is PlacementResponse or ErrorResponse."""
+
+    request_id: int
+    timeout_ms: int
+
+
+class BalancerOrderRequest(ClientMessage, array_like=True, tag=246):
+    """Carries an operator's order, and is safe to repeat. The answer is PlacementResponse once it is recorded, or
+    ErrorResponse."""
+
+    request_id: int
+    order: BalancerOrder
+    timeout_ms: int
+
+
+class PlacementResponse(msgspec.Struct, array_like=True, tag=247):
+    request_id: int
+    view: PlacementView
+
+
 class ActivityRequest(ClientMessage, array_like=True, tag=140):
     request_id: int
 
@@ -397,13 +419,13 @@ FromClient = (
     ExecuteRequest | BeginRequest | TxnRequest | TxnLookupRequest | StatusRequest | TransactionsRequest | TraceRequest
     | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
     | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DatabasesRequest
-    | DefinitionsRequest | ChangesRequest
+    | DefinitionsRequest | ChangesRequest | PlacementRequest | BalancerOrderRequest
     | VersionsRequest | AccessRequest | RolesRequest
 )  # fmt: skip
 ToClient = (
     AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse
     | TransactionsResponse | TraceResponse | TablesResponse | ShardsResponse | TransferLeaderResponse
     | ChangeNodesResponse | AnnotateResponse | CommitsResponse | MetricsResponse | WorkloadResponse
-    | DatabasesResponse
+    | DatabasesResponse | PlacementResponse
     | DefinitionsResponse | ChangesResponse | VersionsResponse | AccessResponse | RolesResponse
 )  # fmt: skip

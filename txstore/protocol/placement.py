@@ -1,0 +1,110 @@
+"""Defines what operators see of the balancer, and what they can tell it (docs/architecture/22-balancer.md)."""
+
+from __future__ import annotations
+
+import msgspec
+
+UP, DOWN, DEAD, LEAVING = "up", "down", "dead", "leaving"  # the states of a node
+MOVE, ADD_REPLICA, REMOVE_REPLICA, LEADER, SPLIT = "move", "add", "remove", "leader", "split"  # the kinds of moves
+RUNNING, DONE, CANCELLED = "running", "done", "cancelled"  # the states of a move
+MAX_REPLICAS = 7
+
+
+class BalancerSettings(msgspec.Struct, array_like=True, frozen=True):
+    """A paused balancer finishes its running moves, and then follows only the orders of operators."""
+
+    is_paused: bool = False
+    replicas: int = 0  # of each group; 0 stands for the number at the bootstrap, which a view fills in
+    dead_after_s: int = 600  # the replicas of a node that is down for this long are rebuilt elsewhere; 0: never
+    split_bytes: int = 1 << 30  # a larger shard is split; 0: never
+    split_load: int = 1_000  # a shard with more requests per second is hot; 0: never
+    split_load_after_s: int = 60  # a shard that stays hot for this long is split, if that can help
+    copy_bytes_per_s: int = 32 << 20  # a node sends copies of stores at this rate at most; 0: no limit
+    max_moves: int = 4  # the balancer begins no move or split while this many are running
+
+
+class NodePlacement(msgspec.Struct, array_like=True, frozen=True):
+    """`used_bytes`, `replicas` and `leaders` leave out retired shards and `s0`. A node that is down shows its last
+    report, and `free_bytes` is None without one."""
+
+    node: int
+    host: str
+    zone: str
+    state: str
+    free_bytes: int | None
+    used_bytes: int
+    replicas: int
+    leaders: int
+    down_ms: int = 0  # it also tells whether a leaving node is down
+
+
+class GroupPlacement(msgspec.Struct, array_like=True, frozen=True):
+    """The first voter is the preferred leader, and `leader` is 0 if there is none. `load` counts the requests per
+    second at the leader. `unavailable` has the voters that are down or have no store."""
+
+    group: str
+    voters: tuple[int, ...]
+    learners: tuple[int, ...]
+    leader: int
+    used_bytes: int
+    load: int
+    is_hot: bool = False
+    is_retired: bool = False
+    slots: tuple[int, int] | None = None  # the first and the last hash slot of a user shard
+    unavailable: tuple[int, ...] = ()
+
+
+class MoveInfo(msgspec.Struct, array_like=True, frozen=True):
+    """Describes a move or a split. `source` gives up a replica or the leadership, and `target` gets it; either may
+    be 0. `phase` says what a running move is doing, or why it was cancelled. Times are in milliseconds since 1970."""
+
+    id: int
+    kind: str
+    group: str
+    source: int
+    target: int
+    reason: str
+    state: str
+    begun_ms: int
+    ended_ms: int = 0
+    phase: str = ""
+    copied_bytes: int = 0
+    total_bytes: int = 0  # 0 unless a store is being copied
+
+
+class Obstacle(msgspec.Struct, array_like=True, frozen=True):
+    """Says in a sentence what the balancer cannot do for a group, and why."""
+
+    group: str
+    message: str
+
+
+class PlacementView(msgspec.Struct, array_like=True, frozen=True):
+    """Holds what the leader of `s0` knows. `moves` has the running ones and then the recent ones, newest first.
+    `is_settled` says that nothing is running, and that the balancer has no next move."""
+
+    nodes: list[NodePlacement]
+    groups: list[GroupPlacement]
+    moves: list[MoveInfo]
+    obstacles: list[Obstacle]
+    settings: BalancerSettings
+    is_settled: bool
+
+
+class SplitShard(msgspec.Struct, array_like=True, frozen=True, tag="split"):
+    group: str
+
+
+class MoveReplica(msgspec.Struct, array_like=True, frozen=True, tag="move"):
+    group: str
+    source: int
+    target: int
+
+
+class ChangeSettings(msgspec.Struct, array_like=True, frozen=True, tag="settings"):
+    """Maps names of fields of BalancerSettings to their new values."""
+
+    changes: dict[str, int | bool]
+
+
+BalancerOrder = SplitShard | MoveReplica | ChangeSettings
