@@ -53,7 +53,7 @@ def test_restart_never_leaves_dead_nodes_down(data_dir):
     ("name", "text"),
     [
         ("TXSTORE_NODES", "0"),
-        ("TXSTORE_NODES", "6"),
+        ("TXSTORE_NODES", "256"),
         ("TXSTORE_NODES", "three"),
         ("TXSTORE_NODES", "-1"),
         ("TXSTORE_SHARDS", "0"),

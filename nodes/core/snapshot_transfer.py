@@ -21,6 +21,8 @@ from collections.abc import Iterator
 
 import msgspec
 
+from nodes.core.replicated_log import TICK_MS
+
 NOT_STARTED = -1  # a special value of ChunkAck.offset
 WINDOW = 4  # the maximum number of unacknowledged chunks
 RESEND_TICKS = 10
@@ -55,6 +57,29 @@ class SnapshotRequest(msgspec.Struct, array_like=True, tag=92):
 Message = SnapshotChunk | ChunkAck | SnapshotRequest
 
 
+class RateLimit:
+    """All copies that a node sends share `bytes_per_s` (0: no limit). A chunk may overdraw the allowance of its tick,
+    and the following ticks pay for that. Unused allowance is not saved up."""
+
+    def __init__(self) -> None:
+        self.bytes_per_s = 0
+        self._spent = 0
+
+    @property
+    def _bytes_per_tick(self) -> int:
+        return max(1, self.bytes_per_s * TICK_MS // 1000)
+
+    @property
+    def is_reached(self) -> bool:
+        return self.bytes_per_s > 0 and self._spent >= self._bytes_per_tick
+
+    def spend(self, size: int) -> None:
+        self._spent += size
+
+    def tick(self) -> None:
+        self._spent = max(0, self._spent - self._bytes_per_tick) if self.bytes_per_s else 0
+
+
 class SnapshotSender:
     """Decides when the leader sends which chunk."""
 
@@ -72,7 +97,7 @@ class SnapshotSender:
         return self.acknowledged >= self.size
 
     def due(self) -> Iterator[int]:
-        """Yields the offsets of the chunks to send now."""
+        """Yields the offsets of the chunks to send now. If the caller breaks off, the last one stays due."""
         while self._sent < min(self.size, self.acknowledged + WINDOW * self.chunk_bytes):
             yield self._sent
             self._sent += self.chunk_bytes
@@ -88,7 +113,8 @@ class SnapshotSender:
 
     def tick(self) -> None:
         """Rewinds to the lagging replica's last reported offset after RESEND_TICKS without progress."""
-        self._stalled_ticks += 1
+        if self._sent > self.acknowledged:  # otherwise the transfer only waits for the rate limit
+            self._stalled_ticks += 1
         if self._stalled_ticks >= RESEND_TICKS:
             self._stalled_ticks = 0
             self._sent = self.acknowledged = self._reported

@@ -25,6 +25,7 @@ from nodes.core.bootstrap import ClusterIdentity
 from nodes.core.engine import DecisionStore, Engine, Store, StoreBlocked, StoreManager
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, StateMachine
+from nodes.core.locality import Locality
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Members, ReplicaAdded, decode_members, newer
 from nodes.core.oracle import TimestampBatcher, TimestampRequest, TimestampResponse
 from nodes.core.paxos.replica import PaxosReplica
@@ -39,6 +40,7 @@ from nodes.core.replicated_log import (
     Timing,
     timing_for,
 )
+from nodes.core.snapshot_transfer import RateLimit
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import is_spill
 from nodes.core.txn.messages import ClosedTimestampResponse
@@ -521,8 +523,11 @@ class Driver:
         constants: Constants | None = None,
         node_records: Callable[[], list[bytes]] = list,
         boundaries: Sequence[SegmentBoundary] = (),
+        locality: Locality | None = None,
     ) -> None:
         self.node, self.boot = node, boot
+        self.locality = locality or Locality(node_name(node))
+        self.copy_limit = RateLimit()
         self.cluster_id = cluster_identity.cluster_id
         self.shards, self.replicas = cluster_identity.shards, cluster_identity.replicas
         self.constants = constants or Constants()
@@ -561,7 +566,7 @@ class Driver:
     def is_ready(self) -> bool:
         """Returns whether the node can serve requests. A joining node has no catalog until it has a replica of `s0`."""
         system = self.groups.get(ids.group_code(SYSTEM_SHARD))
-        is_initial_node = self.node in self.placement.initial_members[SYSTEM_SHARD]
+        is_initial_node = self.node in self.placement.initial_configs[SYSTEM_SHARD].members.all
         return system is not None and (is_initial_node or system.applied_slot > 0) and not system.log.needs_snapshot
 
     def add_replica(self, name: str, store: Store, records: list[Any], damage: str) -> None:
@@ -717,6 +722,7 @@ class Driver:
 
     def tick(self) -> None:
         self.now += 1
+        self.copy_limit.tick()
         clock_ms = self.clock.read_ms()
         self.counts.roll(self.env.monotonic_ms())
         for group in self.groups.values():

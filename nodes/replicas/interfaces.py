@@ -12,8 +12,10 @@ from typing import Any, Protocol
 from nodes.constants import Constants
 from nodes.core.engine import Store, StoreManager
 from nodes.core.host import Host, StateMachine
+from nodes.core.locality import Locality
 from nodes.core.membership import Configuration, Members, ReplicaAdded
 from nodes.core.replicated_log import ReplicatedLog
+from nodes.core.snapshot_transfer import RateLimit
 from nodes.environment import JournalWriter, Network
 from nodes.recorders.activity import EventLog
 from nodes.replicas.router import Router
@@ -22,6 +24,7 @@ from txstore.errors import ReplicaStopped
 
 class SnapshotTransfers(Protocol):
     def oldest_slot(self) -> int | None: ...
+    def progress(self) -> dict[int, tuple[int, int]]: ...
     def close(self) -> None: ...
 
 
@@ -67,6 +70,8 @@ class LocalNode(Protocol):
     shards: int
     replicas: int
     constants: Constants
+    locality: Locality
+    copy_limit: RateLimit
     log: Logger
     events: EventLog
     journal: JournalWriter

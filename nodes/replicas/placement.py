@@ -26,7 +26,6 @@ from nodes.core.membership import (
     ReplicaAdded,
     ReplicaRemoved,
     apply_command,
-    initial_configuration,
     newer,
     next_membership_step,
     next_step,
@@ -34,7 +33,7 @@ from nodes.core.membership import (
 from nodes.core.replicated_log import NotLeader
 from nodes.messages import AdminRequest, AdminResponse, MembersAnnouncement, encode_record
 from nodes.replicas.interfaces import LocalNode, Replica
-from nodes.replicas.router import initial_placement
+from nodes.replicas.router import initial_configurations, initial_placement
 from txstore.errors import StoreError
 from txstore.protocol import ids
 
@@ -55,7 +54,8 @@ class Placement:
         self.removed_at: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
         self.initial_members = initial_voters
         self._initial_nodes = tuple(initial_nodes)
-        self._configs = {name: initial_configuration(*nodes) for name, nodes in initial_voters.items()}
+        self.initial_configs = initial_configurations(initial_voters, self._initial_nodes)
+        self._configs = dict(self.initial_configs)
         self._announced: dict[str, tuple[int, int]] = {}  # each group's last announced (slot, membership slot)
         self._announcements: dict[
             str, MembersAnnouncement
@@ -67,14 +67,14 @@ class Placement:
 
     def local_groups(self, records: Mapping[int, Iterable[Any]]) -> Iterator[str]:
         """Yields the groups that have a replica on this node, according to the journal."""
-        for name, nodes in self.initial_members.items():
+        for name, initial in self.initial_configs.items():
             code = ids.group_code(name)
             changes = [record for record in records.get(code, ()) if isinstance(record, ReplicaAdded | ReplicaRemoved)]
             last = changes[-1] if changes else None
             if isinstance(last, ReplicaRemoved):
                 self.removed_at[code] = last.slot
                 self.driver.stores.drop(name, None)  # the node may have stopped before it deleted the store
-            elif last is not None or self.driver.node in nodes:
+            elif last is not None or self.driver.node in initial.members.all:
                 yield name
 
     # -- queries
@@ -101,7 +101,7 @@ class Placement:
 
     def configuration_of(self, group: str, store: Store, records: Iterable[Any]) -> Configuration:
         """Returns the newest members in this node's store and journal."""
-        config = store.configuration or initial_configuration(*self.initial_members[group])
+        config = store.configuration or self.initial_configs[group]
         for record in records:
             if isinstance(record, ReplicaAdded):
                 config = newer(config, record.configuration)

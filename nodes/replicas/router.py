@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.membership import Configuration, Members, initial_configuration
 from txstore.protocol.ids import node_name
 
 
@@ -64,7 +66,7 @@ def _names(nodes: Iterable[int]) -> str:
 
 
 def initial_placement(nodes: int, shards: int, replicas: int) -> dict[str, tuple[int, ...]]:
-    """Maps each group to its initial nodes, with the preferred leader first. `s0` is on up to five nodes. The shards
+    """Maps each group to its initial voters, with the preferred leader first. `s0` has up to five. The shards
     and the coordinator groups (three, or one per node if there are fewer) are placed round-robin. A cluster
     with fewer nodes than replicas has the groups of a full one, and the nodes that join fill their vacancies."""
     planned = max(nodes, replicas)
@@ -77,3 +79,11 @@ def initial_placement(nodes: int, shards: int, replicas: int) -> dict[str, tuple
     groups["s0"] = ring(0, min(nodes, 5))
     groups.update({f"s{i}": ring(i, replicas) for i in range(1, shards + 1)})
     return groups
+
+
+def initial_configurations(voters: Mapping[str, tuple[int, ...]], nodes: Iterable[int]) -> dict[str, Configuration]:
+    """Returns each group's members at the bootstrap. Every node reads the catalog, so it is at least a learner of
+    `s0`."""
+    configurations = {group: initial_configuration(*each) for group, each in voters.items()}
+    learners = tuple(sorted(set(nodes).difference(voters[SYSTEM_SHARD])))
+    return configurations | {SYSTEM_SHARD: Configuration(0, Members(voters[SYSTEM_SHARD], learners))}

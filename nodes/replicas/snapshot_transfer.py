@@ -81,6 +81,10 @@ class SnapshotTransfer:
         slots = [slot for peer, slot in self._slots.items() if self._is_busy_with(peer)]
         return min(slots, default=None)
 
+    def progress(self) -> dict[int, tuple[int, int]]:
+        """Maps each peer that is getting a copy to the bytes that have arrived, and the size of the copy."""
+        return {peer: (out.sender.acknowledged, out.sender.size) for peer, out in self._outgoing.items()}
+
     def needs_snapshot(self, peer: int) -> bool:
         """Returns whether `peer` has asked for a store recently."""
         return peer in self._requests and self.group.now - self._requests[peer][1] < REQUEST_TTL_TICKS
@@ -128,8 +132,13 @@ class SnapshotTransfer:
         group.in_thread(store.copy, copied)
 
     def _send_due(self, peer: int, out: _Outgoing) -> None:
-        sender = out.sender
+        """The rate limit does not delay a voter's copy, because the group's commits may be waiting for it."""
+        sender, limit = out.sender, self.group.driver.copy_limit
         for offset in sender.due():
+            if peer not in self.group.configuration.members.voters:
+                if limit.is_reached:
+                    return
+                limit.spend(min(sender.chunk_bytes, sender.size - offset))
             data = out.copy.read(offset, sender.chunk_bytes)
             chunk = SnapshotChunk(sender.transfer_id, out.epoch, out.slot, sender.size, offset, data)
             self.group.send(peer, self.group.group, chunk)

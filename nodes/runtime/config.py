@@ -8,6 +8,8 @@ shards = 6
 replicas = 3
 engine = "sqlite"
 metrics = "127.0.0.1:9101"             optional: where the node serves /metrics
+host = "db1"                           optional: its machine; defaults to the host at which others dial it
+zone = "east"                          optional: its rack or data centre
 [nodes]                                the initial nodes, number -> address; any other node asks to join
 1 = "127.0.0.1:7101"
 [joined]                               optional: later members, which a joining node also contacts
@@ -22,6 +24,7 @@ VARIABLES has the names in the environment. There the initial nodes form one lis
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import tomllib
 from collections.abc import Mapping
@@ -32,10 +35,11 @@ from typing import Any
 import msgspec
 
 from nodes.constants import Constants
+from nodes.core.locality import Locality
 from txstore.protocol.credentials import FILES, NODE, Credential, load_credential
-from txstore.protocol.ids import MAX_NODE
+from txstore.protocol.ids import MAX_NODE, node_name
 
-MAX_NODES = 5  # initial nodes
+MAX_REPLICAS = 5
 MAX_SHARDS = 999
 NUMBERS = ("node", "shards", "replicas")
 VARIABLES = {
@@ -49,8 +53,13 @@ VARIABLES = {
     "nodes": "TXSTORE_NODES_AT",
 }
 REBUILT, INSTALLING = "rebuilt", "installing"  # the folders of an unfinished recovery (nodes/recovery/files.py)
-ADVERTISE = "TXSTORE_ADVERTISE"
-METRICS = "TXSTORE_METRICS"
+OPTIONAL_VARIABLES = {
+    "advertise": "TXSTORE_ADVERTISE",
+    "metrics": "TXSTORE_METRICS",
+    "host": "TXSTORE_NODE_HOST",
+    "zone": "TXSTORE_ZONE",
+}
+LABEL = re.compile(r"[A-Za-z0-9_.:-]{0,253}")
 # This enforces the length limits of DNS, because resolving a longer name raises an unexpected exception.
 HOST = re.compile(r"(?=.{1,253}$)[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$|\[[0-9A-Fa-f:.]+\]$")
 
@@ -74,6 +83,14 @@ class Config:
     joined: dict[int, tuple[str, int]] = field(default_factory=dict)
     constants: Constants = field(default_factory=Constants)
     metrics: tuple[str, int] | None = None
+    host: str = ""
+    zone: str = ""
+
+    @property
+    def locality(self) -> Locality:
+        """A loopback address means a trial cluster on one machine, in which each node stands for a host."""
+        dialled, _ = self.nodes.get(self.node, self.advertise)
+        return Locality(self.host or (dialled.lower() if _names_machine(dialled) else node_name(self.node)), self.zone)
 
     @property
     def removed_file(self) -> Path:
@@ -90,8 +107,7 @@ def load(path: Path) -> Config:
     rest = {
         "constants": raw.pop("constants", {}),
         "joined": raw.pop("joined", {}),
-        "advertise": raw.pop("advertise", None),
-        "metrics": raw.pop("metrics", None),
+        **{name: raw.pop(name, "") for name in OPTIONAL_VARIABLES},
     }
     if raw.keys() != VARIABLES.keys():
         raise ConfigError(f"{path}: these settings are missing or unknown: {sorted(raw.keys() ^ VARIABLES.keys())}")
@@ -106,17 +122,17 @@ def from_environment(environment: Mapping[str, str]) -> Config:
     raw: dict[str, Any] = {name: environment[variable] for name, variable in VARIABLES.items()}
     for name in NUMBERS:
         raw[name] = int(raw[name]) if raw[name].isascii() and raw[name].isdecimal() else raw[name]
-    raw["metrics"] = environment.get(METRICS)
+    raw |= {name: environment.get(variable, "") for name, variable in OPTIONAL_VARIABLES.items()}
     listed = enumerate(raw["nodes"].split(","), start=1)
     nodes = {str(number): address.strip() for number, address in listed}
-    return _validate("environment", raw | {"nodes": nodes, "advertise": environment.get(ADVERTISE)})
+    return _validate("environment", raw | {"nodes": nodes})
 
 
 def _validate(path: str, raw: dict[str, Any]) -> Config:
     nodes = _addresses(path, "nodes", raw["nodes"])
     joined = _addresses(path, "joined", raw.get("joined", {}))
-    if sorted(nodes) != list(range(1, len(nodes) + 1)) or len(nodes) > MAX_NODES:
-        raise ConfigError(f"{path}: [nodes] must be numbered 1 to at most {MAX_NODES}, without gaps")
+    if sorted(nodes) != list(range(1, len(nodes) + 1)) or len(nodes) > MAX_NODE:
+        raise ConfigError(f"{path}: [nodes] must be numbered 1 to at most {MAX_NODE}, without gaps")
     if not all(len(nodes) < number <= MAX_NODE for number in joined):
         raise ConfigError(f"{path}: [joined] must have numbers above those of [nodes], up to {MAX_NODE}")
     return Config(
@@ -127,12 +143,14 @@ def _validate(path: str, raw: dict[str, Any]) -> Config:
         secrets=Path(_text(path, raw, "secrets")),
         credential=_credential(Path(_text(path, raw, "secrets"))),
         shards=_number(path, raw, "shards", MAX_SHARDS),
-        replicas=_number(path, raw, "replicas", MAX_NODES),
+        replicas=_number(path, raw, "replicas", MAX_REPLICAS),
         engine=_engine(path, raw["engine"]),
         nodes=nodes,
         joined=joined,
         metrics=_address(path, raw["metrics"]) if raw["metrics"] else None,
         constants=_constants(path, raw.get("constants", {})),
+        host=_label(path, raw, "host"),
+        zone=_label(path, raw, "zone"),
     )
 
 
@@ -153,6 +171,20 @@ def _text(path: str, raw: dict[str, Any], name: str) -> str:
     if not isinstance(raw[name], str):
         raise ConfigError(f"{path}: {name} must be a text, not {raw[name]!r}")
     return str(raw[name])
+
+
+def _label(path: str, raw: dict[str, Any], name: str) -> str:
+    if not LABEL.fullmatch(text := _text(path, raw, name)):
+        raise ConfigError(f"{path}: {name} must have at most 253 letters, digits and the signs _ . : -, not {text!r}")
+    return text
+
+
+def _names_machine(host: str) -> bool:
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host != "localhost"
+    return not (address.is_loopback or address.is_unspecified)
 
 
 def _address(path: str, text: Any) -> tuple[str, int]:

@@ -249,6 +249,7 @@ class Node:
             constants=self.config.constants,
             node_records=lambda: self._node_records(identity),
             boundaries=self._boundaries,
+            locality=self.config.locality,
         )
         self.driver.recovery_points.start(self._recovery_point)
         log.info("n%d takes part in cluster %s (boot %d)", self.config.node, identity.cluster_id.hex(), self._boot)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from nodes.core.locality import Locality
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.runtime.config import VARIABLES, Config, ConfigError, from_environment, load
 from tests.support.certificates import SECRETS
@@ -97,7 +98,8 @@ def test_a_variable_that_is_missing_is_named(environment: dict[str, str], variab
         ("TXSTORE_NODES_AT", "n1:70000", "'n1:70000' is not host:port"),
         ("TXSTORE_NODES_AT", f"{'n' * 64}:7101", "is not host:port"),
         ("TXSTORE_NODES_AT", "n1/:7101", "is not host:port"),
-        ("TXSTORE_NODES_AT", ",".join(["n:1"] * 6), "numbered 1 to at most 5"),
+        ("TXSTORE_NODES_AT", ",".join(["n:1"] * 256), "numbered 1 to at most 255"),
+        ("TXSTORE_ZONE", "far east", "zone must have at most 253 letters"),
         ("TXSTORE_SECRETS", "nowhere", "the credentials cannot be used: .*nowhere/node-secret"),
     ],
 )
@@ -133,3 +135,18 @@ def test_the_config_may_list_members_that_joined_earlier(file: Path) -> None:
         file.write_text(f"{plain}[joined]\n{wrong}\n")
         with pytest.raises(ConfigError, match="joined"):
             load(file)
+
+
+@pytest.mark.parametrize(
+    ("variables", "locality"),
+    [
+        ({}, Locality("n2.example.org")),
+        ({"TXSTORE_NODE": "3"}, Locality("n3")),
+        ({"TXSTORE_NODE": "4", "TXSTORE_ADVERTISE": "10.0.0.4:7101"}, Locality("10.0.0.4")),
+        ({"TXSTORE_NODE_HOST": "db1", "TXSTORE_ZONE": "east"}, Locality("db1", "east")),
+    ],
+)
+def test_the_host_defaults_to_the_dialled_one_unless_that_is_a_loopback_address(
+    environment: dict[str, str], variables: dict[str, str], locality: Locality
+) -> None:
+    assert from_environment(environment | variables).locality == locality

@@ -7,8 +7,12 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from nodes.constants import Constants
-from nodes.core.snapshot_transfer import ChunkAck, SnapshotChunk, SnapshotRequest
+from nodes.core.membership import initial_configuration
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.snapshot_transfer import ChunkAck, RateLimit, SnapshotChunk, SnapshotRequest
 from nodes.replicas.snapshot_transfer import REQUEST_TTL_TICKS, SnapshotTransfer
 
 STORE = b"all of it"
@@ -24,7 +28,8 @@ class Group:
     leader: int
     delivered_slot: int
     log = SimpleNamespace(is_leader=True, epoch=3, lagging_peers=lambda: [LAGGING], needs_snapshot=False)
-    driver = SimpleNamespace(log=logging.getLogger(__name__), constants=Constants())
+    driver = SimpleNamespace(log=logging.getLogger(__name__), constants=Constants(), copy_limit=RateLimit())
+    configuration = initial_configuration(1, LAGGING)
     store = SimpleNamespace(
         applied=5,
         copy=lambda: SimpleNamespace(
@@ -83,3 +88,23 @@ def test_a_replica_that_lost_its_store_asks_the_leader_and_refuses_one_that_is_t
     transfer.tick()
     transfer.receive(1, SnapshotChunk(7, 3, 7, len(STORE), 0, STORE))
     assert group.sent == [(1, SnapshotRequest(8)), (1, ChunkAck(7, len(STORE)))]  # the replica needs no further chunks
+
+
+@pytest.mark.parametrize(("voters", "chunks"), [((1,), 12), ((1, LAGGING), 20)], ids=["learner", "voter"])
+def test_the_copies_for_learners_share_the_rate_limit_of_their_node(voters: tuple[int, ...], chunks: int) -> None:
+    limit = RateLimit()
+    limit.bytes_per_s = 1_000
+    copy = SimpleNamespace(size=10_000, read=lambda at, size: bytes(size), close=lambda: None)
+    transfers = {}
+    for group in (Group(), Group()):
+        group.driver = SimpleNamespace(log=Group.driver.log, constants=Constants(chunk_bytes=1_000), copy_limit=limit)
+        group.store, group.configuration = SimpleNamespace(applied=5, copy=lambda: copy), initial_configuration(*voters)
+        transfers[group] = SnapshotTransfer(group, None, 0)  # type: ignore[arg-type]
+    for _ in range(12_000 // TICK_MS):
+        limit.tick()
+        for group, transfer in transfers.items():
+            transfer.tick()
+            for _, chunk in group.sent[-1:]:
+                transfer.receive(LAGGING, ChunkAck(chunk.transfer_id, chunk.offset + len(chunk.data)))
+    assert sum(len(group.sent) for group in transfers) == chunks
+    assert transfer.progress() == ({} if LAGGING in voters else {LAGGING: (2_000, 10_000)})

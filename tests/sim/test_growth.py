@@ -63,3 +63,23 @@ def test_a_node_that_missed_a_replacement_makes_a_majority_with_the_new_one(seed
         return {each.group for driver in cluster.drivers() for each in driver.groups.values() if each.served_epoch}
 
     until(simulation, lambda: served() == set(cluster.initial_groups()))
+
+
+@pytest.mark.parametrize("nodes", [7, pytest.param(50, marks=pytest.mark.long)])
+def test_initial_nodes_beyond_five_are_learners_of_s0_and_serve(monkeypatch, nodes: int) -> None:
+    initial = tuple(range(1, nodes + 1))
+    monkeypatch.setattr(simulation_module, "SimCluster", partial(SimCluster, initial=initial))
+    simulation = Simulation(1, "members", constants=Constants())
+    cluster = simulation.cluster
+    simulation.set_up()
+    cluster.crash(nodes)
+    cluster.start(nodes)
+    simulation._plan_traffic(20, SECOND)
+    simulation._run(2 * SECOND)
+    for driver in cluster.drivers():
+        members = driver.placement.members("s0")
+        assert (members.voters, members.learners) == (initial[:5], initial[5:])
+        assert driver.is_ready
+        assert driver.applied_slot("s0") > 1
+    simulation.wait_for_quiescence()
+    simulation.check_history()

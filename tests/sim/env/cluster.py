@@ -20,6 +20,7 @@ import msgspec
 from nodes.constants import Constants
 from nodes.core.bootstrap import BootCount, ClusterIdentity
 from nodes.core.engine import StoreBlocked
+from nodes.core.locality import Locality
 from nodes.core.membership import ClusterMembership
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.messages import NODE_CODE, RecoveryPoint, SegmentBoundaries, encode_record, peer_codec
@@ -219,6 +220,7 @@ class SimNode:
             constants=self.cluster.constants,
             node_records=lambda: [encode_record((NODE_CODE, BootCount(self.boot)))],
             boundaries=boundaries[-1].boundaries if boundaries else [],
+            locality=self.cluster.localities.get(self.number),
         )
         if self.cluster.records_recovery_points:
             process.driver.recovery_points.start(point)
@@ -251,6 +253,7 @@ class SimCluster:
         profile: str = "",
         constants: Constants | None = None,
         initial: tuple[int, ...] = NODES,
+        localities: dict[int, Locality] | None = None,
     ) -> None:
         embedded_postgres.empty()
         self.seed = seed
@@ -258,6 +261,7 @@ class SimCluster:
         self.timeline = Timeline()
         self.network_faults = NetworkFaults()
         self.on_start = on_start
+        self.localities = localities or {}  # a node reads its own when it starts; the default is a host for each
         chunk_bytes = random.Random(f"{seed} chunks").choice((3_000, 30_000, 256 << 10))
         drawn = msgspec.structs.replace(
             draw_constants(self.rng, profile), chunk_bytes=chunk_bytes, interactive_idle_ms=3_000

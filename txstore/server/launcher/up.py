@@ -41,7 +41,7 @@ from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, ProgramState
 
 ENGINES = ("sqlite",)
-MAX_NODES, MAX_SHARDS, MAX_PORT = 5, 999, 65_535
+MAX_REPLICAS, MAX_SHARDS, MAX_PORT = 5, 999, 65_535
 FIRST_NODE_PORT = 7101
 METRICS_PORT_OFFSET = 2000
 # After an `up` is killed, the kernel needs a moment to release its ports.
@@ -95,11 +95,11 @@ def options_from(environment: Mapping[str, str], data_dir: DataDir) -> UpOptions
             raise DataDirError(f"The setup of this host was interrupted: repeat `{MANAGE} init` or `join`.")
         return _host_options(environment, host, data_dir.topology())
     stored = data_dir.topology() if data_dir.exists() else Topology()
-    nodes = _integer(environment, "TXSTORE_NODES", stored.nodes, 1, MAX_NODES)
+    nodes = _integer(environment, "TXSTORE_NODES", stored.nodes, 1, MAX_NODE)
     topology = Topology(
         nodes=nodes,
         shards=_integer(environment, "TXSTORE_SHARDS", stored.shards, 1, MAX_SHARDS),
-        replicas=_integer(environment, "TXSTORE_REPLICAS", stored.replicas, 1, MAX_NODES),
+        replicas=_integer(environment, "TXSTORE_REPLICAS", stored.replicas, 1, MAX_REPLICAS),
         engine=environment.get("TXSTORE_ENGINE") or stored.engine,
     )
     _check_topology(topology, stored, data_dir)
@@ -138,7 +138,7 @@ def new_host(environment: Mapping[str, str], address: str, names: list[str]) -> 
 def topology_of_hosts(environment: Mapping[str, str]) -> Topology:
     """A cluster on several hosts begins with one node, and the hosts that join get the other replicas."""
     shards = _integer(environment, "TXSTORE_SHARDS", Topology.shards, 1, MAX_SHARDS)
-    return Topology(1, shards, _integer(environment, "TXSTORE_REPLICAS", Topology.replicas, 1, MAX_NODES))
+    return Topology(1, shards, _integer(environment, "TXSTORE_REPLICAS", Topology.replicas, 1, MAX_REPLICAS))
 
 
 def _sql_port(environment: Mapping[str, str], options: UpOptions) -> int:
