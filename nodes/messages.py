@@ -182,11 +182,24 @@ class MoveLeaderResponse(msgspec.Struct, array_like=True, tag=75):
 
 class MembersAnnouncement(msgspec.Struct, array_like=True, tag=76):
     """A group's leader announces to every node the members chosen at `slot`. It knows the membership up to
-    `membership_slot` of `s0`."""
+    `membership_slot` of `s0`, and is the node `leader` in `epoch`. Other nodes pass the message on."""
 
     slot: int
     members: Members
     membership_slot: int = 0
+    epoch: int = 0
+    leader: int = 0
+
+    @property
+    def version(self) -> tuple[int, int, int]:
+        """Orders the announcements of one group."""
+        return self.slot, self.epoch, self.membership_slot
+
+
+class AnnouncementsRequest(msgspec.Struct, array_like=True, tag=270):
+    """Asks a node for the newest announcement of every group, unless they have this `digest`."""
+
+    digest: int
 
 
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
@@ -285,6 +298,7 @@ NodeMessage = (
     | snapshot_transfer.Message
     | consistency_check.Message
     | bootstrap.Message
+    | AnnouncementsRequest
     | NodeRpc
 )
 Record = (

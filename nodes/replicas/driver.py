@@ -56,6 +56,7 @@ from nodes.messages import (
     SNAPSHOT_MESSAGES,
     TAKE_OVERS,
     AdminRequest,
+    AnnouncementsRequest,
     MembersAnnouncement,
     MoveLeaderRequest,
     MoveLeaderResponse,
@@ -77,6 +78,7 @@ from nodes.replicas.clock import SlewingClock
 from nodes.replicas.compaction import Compaction
 from nodes.replicas.consistency_check import ConsistencyChecker
 from nodes.replicas.disk_monitor import DiskMonitor
+from nodes.replicas.gossip import Gossip
 from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import LeaderRebalancer
@@ -539,6 +541,7 @@ class Driver:
         self.router = Router(initial_members)
         self.placement = Placement(self, initial_members, cluster_identity.incarnations)
         self.loader, self._timing = ReplicaLoader(self), timing or timing_for(self.constants.election_timeout_ms)
+        self.gossip = Gossip(self, self.placement)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us)
         self.counts: RequestCounters = RequestCounters()
@@ -584,7 +587,7 @@ class Driver:
         self.build_machine(group)
         self.groups[group.code] = group
         self.dirty[group] = None
-        self.router.add_local(name, lambda: log.leader or 0)
+        self.router.add_local(name, lambda: log.leader or self.router.leader_after(name, log.epoch))
 
     def join(self, code: int, joined: ReplicaAdded) -> None:
         """Starts an empty replica of a group that has added this node. `joined` is already in the journal."""
@@ -733,6 +736,8 @@ class Driver:
                     group.fail(error)
         for request in self.timestamps.overdue(self.now, REPEAT_TIMESTAMP_TICKS):
             self._ask_oracle(request)
+        self.router.tick()
+        self.gossip.tick()
         self.gateway.tick()
         self.placement.tick()
         self.recovery_points.tick()
@@ -803,8 +808,13 @@ class Driver:
         if type(message) is MembersAnnouncement:
             self.placement.on_announcement(code, message)
             return
+        if type(message) is AnnouncementsRequest:
+            self.gossip.on_request(sender, message)
+            return
         group = self.groups.get(code)
         if group is None or group.stopped:
+            if type(message) not in LOG_MESSAGES:
+                self.gossip.redirect(sender, ids.group_name(code))
             return
         if type(message) in LOG_MESSAGES:
             group.receive_log(sender, message)

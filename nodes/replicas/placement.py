@@ -1,6 +1,6 @@
 """Tracks the members of all groups, and starts and removes this node's replicas (docs/architecture/10-members.md).
 
-Each leader announces its group's members to all nodes, periodically and when a change is settled. A new member then
+Each leader announces its group's members to all nodes, when it is new or a change is settled. A new member then
 starts a replica, a former member deletes its own, and every node updates its routing. Each leader also moves its group
 step by step towards the goals in the membership of `s0` (nodes/core/membership.py).
 
@@ -56,7 +56,7 @@ class Placement:
         self._initial_nodes = tuple(initial_nodes)
         self.initial_configs = initial_configurations(initial_voters, self._initial_nodes)
         self._configs = dict(self.initial_configs)
-        self._announced: dict[str, tuple[int, int]] = {}  # each group's last announced (slot, membership slot)
+        self._announced: dict[str, tuple[int, int, int]] = {}  # the version of each group's last own announcement
         self._announcements: dict[
             str, MembersAnnouncement
         ] = {}  # the newest announcements since startup, including our own
@@ -114,6 +114,10 @@ class Placement:
     def all_members(self) -> dict[str, Members]:
         return {group: config.members for group, config in self._configs.items()}
 
+    def announcements(self) -> dict[str, MembersAnnouncement]:
+        """Returns the newest announcement of each group that still exists."""
+        return {group: each for group, each in self._announcements.items() if group in self._configs}
+
     def update_members(self, group: str, configuration: Configuration) -> None:
         """Adopts chosen members if they are newer, and passes them to the router and, for `s0`, to the network."""
         if configuration.slot <= self._configs[group].slot:
@@ -140,14 +144,24 @@ class Placement:
         now = self.driver.now
         if now % INTRODUCE_TICKS == 0:
             self._introduce()
+        if now % ANNOUNCE_TICKS == 0:
+            self._announced.pop(SYSTEM_SHARD, None)  # it is repeated for nodes that know no running peer to ask
+            self._reconcile()
         for group in list(self.driver.groups.values()):
             if not group.served_epoch or group.stopped:
                 continue
-            has_changed = self._announced.get(group.group) != (group.configuration.slot, self.membership_slot)
-            if (has_changed or (now + group.code) % ANNOUNCE_TICKS == 0) and self._is_stable(group):
+            version = (group.configuration.slot, group.served_epoch, self.membership_slot)
+            if self._announced.get(group.group) != version and self._is_stable(group):
                 self._announce(group)
             if (now + group.code) % STEP_TICKS == 0:
                 self._step(group)
+
+    def _reconcile(self) -> None:
+        """Acts on the announcements that came while a replica was being started or deleted."""
+        for name, message in self.announcements().items():
+            code = ids.group_code(name)
+            if (self.driver.node in message.members.all) != (code in self.driver.groups):
+                self.on_announcement(code, message)
 
     def _introduce(self) -> None:
         """While `s0` has no leader, a node that has joined repeats the chosen members. One that was away then would
@@ -165,19 +179,26 @@ class Placement:
 
     def _announce(self, group: Replica) -> None:
         """Sends the members to all nodes, including former members, which have to delete their replicas."""
-        self._announced[group.group] = (group.configuration.slot, self.membership_slot)
-        self._announcements[group.group] = message = MembersAnnouncement(*group.configuration, self.membership_slot)
+        message = MembersAnnouncement(*group.configuration, self.membership_slot, group.served_epoch, group.node)
+        self._announced[group.group] = message.version
+        self._remember(group.group, message)
         for node in dict.fromkeys((*self.nodes(), *group.configuration.members.former)):
             if node != self.driver.node:
                 self.driver.send(node, group.group, message)
+
+    def _remember(self, name: str, message: MembersAnnouncement) -> MembersAnnouncement:
+        """Keeps and returns the group's newest announcement."""
+        if name not in self._announcements or self._announcements[name].version < message.version:
+            self._announcements[name] = message
+            self.driver.router.on_leader(name, message.epoch, message.leader)
+        return self._announcements[name]
 
     def on_announcement(self, code: int, message: MembersAnnouncement) -> None:
         name = ids.group_name(code)
         if name not in self._configs:
             return
         self.update_members(name, Configuration(message.slot, message.members))
-        if name not in self._announcements or self._announcements[name].slot <= message.slot:
-            self._announcements[name] = message
+        message = self._remember(name, message)
         is_member = self.driver.node in message.members.all
         group = self.driver.groups.get(code)
         if group is None and is_member and message.slot > self.removed_at.get(code, 0):

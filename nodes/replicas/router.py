@@ -1,7 +1,8 @@
 """Guesses which node leads each group.
 
-A node with a replica asks its own log. For other groups it starts with the preferred leader, and follows the hints in
-refusals. A wrong guess costs a refusal, but never affects correctness.
+A node with a replica asks its own log. For other groups it believes the leader that has announced the newest epoch, or
+else tries the preferred one. The hint in a refusal overrides that, but only briefly, because it may lead to a node that
+never answers. A wrong guess costs a refusal, but never affects correctness.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ from nodes.constants import SYSTEM_SHARD
 from nodes.core.membership import Configuration, Members, initial_configuration
 from txstore.protocol.ids import node_name
 
+HINT_TICKS = 10
+
 
 class Router:
     """`members` maps each group's name to its voters."""
@@ -19,13 +22,25 @@ class Router:
     def __init__(self, members: Mapping[str, tuple[int, ...]]) -> None:
         self.members = dict(members)
         self._local: dict[str, Callable[[], int]] = {}
-        self._leader_hints = {group: nodes[0] for group, nodes in members.items()}
+        self._announced: dict[str, tuple[int, int]] = {}  # (epoch, leader)
+        self._hints: dict[str, tuple[int, int]] = {}  # (leader, remaining ticks)
 
     def on_members(self, group: str, voters: tuple[int, ...]) -> None:
-        """Updates a group's voters, and replaces a guess that is no longer among them."""
         self.members[group] = voters
-        if self._leader_hints[group] not in voters:
-            self._leader_hints[group] = voters[0]
+
+    def on_leader(self, group: str, epoch: int, leader: int) -> None:
+        """Learns from an announcement who leads in `epoch`."""
+        if epoch > self._announced.get(group, (0, 0))[0]:
+            self._announced[group] = epoch, leader
+            self._hints.pop(group, None)
+
+    def leader_after(self, group: str, epoch: int) -> int:
+        """Returns the announced leader if its epoch is later than this one, or else 0."""
+        announced_epoch, leader = self._announced.get(group, (0, 0))
+        return leader if announced_epoch > epoch else 0
+
+    def tick(self) -> None:
+        self._hints = {group: (leader, ticks - 1) for group, (leader, ticks) in self._hints.items() if ticks > 1}
 
     def add_local(self, group: str, leader: Callable[[], int]) -> None:
         self._local[group] = leader
@@ -37,7 +52,11 @@ class Router:
     def leader_of(self, group: str) -> int:
         """Returns the presumed leader's node number, or 0 if none is known."""
         local = self._local.get(group)
-        return local() if local is not None else self._leader_hints.get(group, 0)
+        if local is not None:
+            return local()
+        if group in self._hints:
+            return self._hints[group][0]
+        return self.leader_after(group, 0) or self.members.get(group, (0,))[0]
 
     def explain_timeout(self, group: str, node: int, is_connected: Callable[[int], bool]) -> str:
         """Explains why `node` got no answer from the group's leader."""
@@ -51,13 +70,13 @@ class Router:
     def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
         """Updates the guess after `refused_by` has answered that it does not lead. `leader` is its hint, or 0."""
         nodes = self.members.get(group)
-        if nodes is None or group in self._local or self._leader_hints[group] != refused_by:
+        if nodes is None or group in self._local or self.leader_of(group) != refused_by:
             return
         following = nodes[(nodes.index(refused_by) + 1) % len(nodes)] if refused_by in nodes else nodes[0]
-        self._leader_hints[group] = leader if leader in nodes and leader != refused_by else following
+        self._hints[group] = (following if leader in (0, refused_by) else leader), HINT_TICKS
 
     def on_peer_lost(self, peer: int) -> None:
-        for group in self._leader_hints:
+        for group in self.members:
             self.on_leader_hint(group, peer, 0)
 
 

@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from nodes.replicas.router import Router, initial_placement
+from nodes.replicas.router import HINT_TICKS, Router, initial_placement
 
 SIZES = [(n, s, r) for n, s, r in product(range(1, 8), (1, 3, 6), (1, 3, 5)) if r <= n]
 
@@ -74,11 +74,22 @@ def test_a_refusal_that_names_the_leader_is_believed() -> None:
     assert guesses.leader_of("s1") == 1
 
 
-@pytest.mark.parametrize("hint", [0, 2, 9])
+@pytest.mark.parametrize("hint", [0, 2])
 def test_a_refusal_without_a_usable_hint_moves_to_the_next_member(hint: int) -> None:
-    """The hints name no leader, the refusing node itself, and a non-member."""
+    """The hints name no leader, and the refusing node itself."""
     guesses = router()
     guesses.on_leader_hint("s1", 2, hint)
+    assert guesses.leader_of("s1") == 3
+
+
+def test_a_hint_may_name_an_unknown_member_and_expires_in_favour_of_the_newest_announcement() -> None:
+    guesses = router()
+    guesses.on_leader("s1", 5, 3)
+    guesses.on_leader("s1", 4, 1)
+    guesses.on_leader_hint("s1", 3, 9)
+    for _ in range(HINT_TICKS):
+        assert guesses.leader_of("s1") == 9
+        guesses.tick()
     assert guesses.leader_of("s1") == 3
 
 

@@ -6,9 +6,10 @@ n2 leads `s1`, and n3 leads `s2`.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 from unittest.mock import patch
 
@@ -32,9 +33,15 @@ class LockstepCluster(SimCluster):
     dropped: tuple[type, ...] = ()
     doubled: tuple[type, ...] = ()
 
+    @cached_property
+    def sent(self) -> Counter[tuple[int, type]]:
+        """Counts the messages by their target's code and their type."""
+        return Counter()
+
     def post(self, delay: int, sender: int, peer: int, data: bytes, label: str = "") -> None:
         items = [item for item in peer_codec.decode(data) if not isinstance(item[1], self.dropped)]
         items += [item for item in items if isinstance(item[1], self.doubled)]
+        self.sent.update((code, type(message)) for code, message in items)
         super().post(HOP, sender, peer, peer_codec.encode(items), label)
 
     def isolate(self, node: int, group: str) -> None:
@@ -53,15 +60,15 @@ class LockstepCluster(SimCluster):
 
 
 @contextmanager
-def lockstep(*setup: str) -> Iterator[LockstepCluster]:
-    later = SimProcess.later
+def lockstep(*setup: str, nodes: int = 3, shards: int = 2) -> Iterator[LockstepCluster]:
+    later, initial = SimProcess.later, tuple(range(1, nodes + 1))
     with (
         patch.object(SimProcess, "later", lambda self, delay, callback: later(self, 0, callback)),
-        closing(LockstepCluster(7, 2, lambda process: None, constants=Constants())) as cluster,
+        closing(LockstepCluster(7, shards, lambda process: None, constants=Constants(), initial=initial)) as cluster,
     ):
         cluster.run(SECOND)
         client = Client(cluster, 1)
-        assert [client.driver.leader_of(group) for group in ("c1", "s1", "s2")] == [1, 2, 3]
+        assert [client.driver.leader_of(group) for group in ("c1", "s1", "s2")] == [1, 2, 3 if shards > 1 else 0]
         for sql in setup:
             client.rounds(sql)
         cluster.run(200 * MS)  # every node gets the catalog

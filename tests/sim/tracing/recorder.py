@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 UP, DOWN, PAUSED = "up", "down", "paused"
 LATE = 2 * MS  # normal delays are shorter
-HEARTBEATS = ("Heartbeat", "HeartbeatReply")
+HEARTBEATS = ("Heartbeat", "HeartbeatReply", "AnnouncementsRequest")
 
 
 @dataclass(frozen=True)

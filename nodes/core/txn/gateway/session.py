@@ -159,7 +159,7 @@ class TxnSession:
             self._abort(message)
         elif progress.incarnation and sender not in (progress.holder, progress.sent_to):
             return  # the refusal comes from an earlier leader
-        elif progress.incarnation:
+        elif progress.incarnation and (sender == progress.holder or message.leader not in (0, progress.holder)):
             reason = f"its state at {message.shard} is gone because the leader changed"
             self._abort(Refused(self.txn, message.shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
         else:

@@ -1,0 +1,58 @@
+"""Passes the leaders' announcements on to the nodes that have missed them (decision 027).
+
+A leader announces a change only once. Each node also sends a digest of the announcements that it has to one peer after
+another, and a peer with other ones answers with all of its own (anti-entropy). At rest that costs a node two small
+messages a second, however many groups and nodes there are.
+
+*Invariant*: an announcement is passed on unchanged, so its receiver can treat it like a late message of the leader.
+"""
+
+from __future__ import annotations
+
+import zlib
+
+import msgspec
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.host import GATEWAY
+from nodes.core.txn.messages import LeaderRedirect
+from nodes.messages import AnnouncementsRequest
+from nodes.replicas.interfaces import LocalNode
+from nodes.replicas.placement import Placement
+
+GOSSIP_TICKS = 10
+
+
+class Gossip:
+    def __init__(self, driver: LocalNode, placement: Placement) -> None:
+        self._driver = driver
+        self._placement = placement
+        self._turn = driver.node  # so the nodes ask different peers
+        self._has_asked = False
+
+    def tick(self) -> None:
+        """A node that has just started asks as soon as it is connected."""
+        driver = self._driver
+        if self._has_asked and driver.now % GOSSIP_TICKS:
+            return
+        peers = [node for node in self._placement.nodes() if node != driver.node and driver.network.is_connected(node)]
+        if peers:
+            self._has_asked = True
+            self._turn += 1
+            driver.send(peers[self._turn % len(peers)], SYSTEM_SHARD, AnnouncementsRequest(self._digest()))
+
+    def on_request(self, sender: int, message: AnnouncementsRequest) -> None:
+        if message.digest != self._digest():
+            for group, announcement in self._placement.announcements().items():
+                self._driver.send(sender, group, announcement)
+
+    def redirect(self, sender: int, group: str) -> None:
+        """Answers a message for a group without a running replica here. The sender repeats it at its next tick."""
+        driver = self._driver
+        if (announcement := self._placement.announcements().get(group)) is not None:
+            driver.send(sender, group, announcement)
+        driver.send(sender, GATEWAY, LeaderRedirect(b"", group, driver.router.leader_of(group)))
+
+    def _digest(self) -> int:
+        versions = sorted([(group, each.version) for group, each in self._placement.announcements().items()])
+        return zlib.crc32(msgspec.msgpack.encode(versions))
