@@ -18,7 +18,8 @@ import msgspec
 
 from benchmarks import processes
 from benchmarks.contended import draw_hot
-from nodes.sql.keys import shard_of_slot, shard_slot
+from nodes.sql.keys import shard_slot
+from nodes.sql.shard_map import ShardMap
 from tests.support.cluster import LocalCluster
 from txstore.client import Cluster
 from txstore.client.blocking import Transaction
@@ -41,7 +42,7 @@ CREDIT = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
 @functools.cache
 def account_shard(account: int) -> int:
     """The result is cached, so that our clients do no more work than the baseline's."""
-    return shard_of_slot(shard_slot(("INT",), (account,)), SHARDS)
+    return ShardMap(SHARDS).shard_of(shard_slot(("INT",), (account,)))
 
 
 def draw_accounts(rows: int, rng: Random) -> tuple[int, int]:

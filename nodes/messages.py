@@ -284,12 +284,16 @@ class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
     reason: str = ""
 
 
+class SplitRequest(msgspec.Struct, array_like=True, tag=240):
+    """Asks a shard's leader to split it. It has no answer, and must be repeated (nodes/replicas/splitter.py)."""
+
+
 NodeRpc = (
     NodeStatusRequest | NodeStatusResponse | NodeTransactionsRequest | NodeTransactionsResponse | NodeTraceRequest
     | NodeTraceResponse | NodeInDoubtRequest | NodeInDoubtResponse | NodeCommitsRequest | NodeCommitsResponse
     | NodeMetricsRequest | NodeMetricsResponse | MoveLeaderRequest | MoveLeaderResponse | MembersAnnouncement
     | AdminRequest | AdminResponse | ForwardRequest | ForwardResponse | GatewayStatusRequest | GatewayStatusResponse
-    | WorkloadRequest | WorkloadResponse | LockWaited | FormatMarker | SpoolRequest | SpoolResponse
+    | WorkloadRequest | WorkloadResponse | LockWaited | FormatMarker | SpoolRequest | SpoolResponse | SplitRequest
 )  # fmt: skip
 NodeMessage = (
     raft.Message

@@ -24,6 +24,8 @@ from nodes.core.membership import Configuration, Members
 from nodes.sql.schema import Change, Ddl, Fragment, Image, ShardRows, TableDef, TableLifetime
 from txstore.errors import ErrorInfo, Unavailable
 
+CHILD_BASE_SLOT = 1  # the log of a split's child begins after this slot, so that it cannot be applied to an empty store
+
 
 class TableRange(msgspec.Struct, array_like=True, frozen=True):
     """Selects the rows of a physical table that follow the key `after`, or all its rows if `after` is empty."""
@@ -179,10 +181,9 @@ class DecisionStore(Store, Protocol):
         """Deletes up to `limit` records of each kind at or below the watermark. Returns True if more may remain."""
 
 
-class IncomingSnapshot(Protocol):
-    """Receives a copy of another replica's store."""
+class NewStore(Protocol):
+    """Holds a copy that will become a group's store."""
 
-    def write(self, offset: int, data: bytes) -> None: ...
     def seal(self) -> None:
         """Makes the complete copy durable. Runs in a worker thread."""
 
@@ -193,6 +194,22 @@ class IncomingSnapshot(Protocol):
         """Deletes the copy."""
 
 
+class IncomingSnapshot(NewStore, Protocol):
+    """Receives a copy of another replica's store."""
+
+    def write(self, offset: int, data: bytes) -> None: ...
+
+
+class ChildStore(NewStore, Protocol):
+    """Receives the rows of some `slots` from a shard that splits (nodes/storage/sqlite/split.py)."""
+
+    path: str
+    slots: range
+
+    def open(self, content: bytes) -> Engine:
+        """Opens what `CopySlots` has written or returned, so that it can take the parent's later changes."""
+
+
 class StoreManager(Protocol):
     """Manages all stores of a node."""
 
@@ -200,6 +217,8 @@ class StoreManager(Protocol):
         """Opens the group's store. Raises StoreDamaged if it is corrupt."""
 
     def incoming(self, group: str) -> IncomingSnapshot: ...
+    def child(self, parent: str, group: str, slots: range) -> ChildStore: ...
+
     def retire(self, group: str, store: Store) -> None:
         """Closes and deletes a replaced store. Runs in a worker thread, because a read may still be using it."""
 

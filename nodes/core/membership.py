@@ -136,6 +136,8 @@ def check_change(old: Members, new: Members, leader: int) -> None:
         raise ChangeRefused(f"n{leader} leads, and has to hand over before it leaves")
     if len(set(new.all)) != len(new.all) or not new.voters:
         raise ChangeRefused(f"the members need a voter and must be distinct: {new}")
+    if old.split is not None and new.split != old.split:
+        raise ChangeRefused("a split is final")
     if len(set(old.voters) ^ set(new.voters)) > 1:
         raise ChangeRefused(f"changing the voters from {old.voters} to {new.voters} is more than one step")
     if rejoining := set(new.all).intersection(old.former):

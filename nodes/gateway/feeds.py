@@ -59,7 +59,7 @@ class FeedServer:
         gateway, scan = self._gateway, request.scan
         if request.user:
             raise Forbidden("only the cluster's own programs may make backups; nothing happened")
-        if scan.shard not in [f"s{number}" for number in range(gateway.host.shards + 1)]:
+        if scan.shard not in (CATALOG_SHARD, *gateway.host.shards.names):
             raise NotFound(f"there is no shard {scan.shard[:20]!r}")
         if not all(0 <= each <= as_of.MAX_TIMESTAMP for each in (scan.after, scan.until, *scan.tables)):
             raise BadRequest("a timestamp or the id of a table is out of range")
@@ -168,7 +168,7 @@ class FeedServer:
 
     async def _read(self, request: ChangesRequest, position: FeedPosition, until: int | None, deadline: int) -> Any:
         """Reads streams until the page may be full, or the next one has other columns."""
-        gateway, shards = self._gateway, self._gateway.host.shards
+        gateway, shards = self._gateway, self._gateway.host.shards.names
         ts = until or await self._timestamp(AsOf(), deadline)
         table = await self._check_privileges(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)
@@ -181,6 +181,6 @@ class FeedServer:
             parts = feed.parts_for(stream, position, shards, request.limit)
             snapshot = AsOf(ts=stream.ts, is_recent=until is None)
             _, rows = await gateway.reads.read(parts, deadline, snapshot, None, request.user)
-            for number, shard in enumerate(parts, stream.first_shard(shards)):
+            for number, shard in enumerate(parts, stream.first_shard(len(shards))):
                 merge.responses.append(ShardChanges(stream.table.id, number, stream.identity, rows[shard]))
         return await gateway.statements.compute(merge, request.user, deadline)

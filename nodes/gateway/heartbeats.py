@@ -80,7 +80,7 @@ class HeartbeatSender:
                 request.cancel(txn_timed_out(timeout_ms), is_awaited=True)
 
     def _shards(self) -> list[str]:
-        return [f"s{number}" for number in range(self._host.shards + 1)]
+        return [f"s{number}" for number in (0, *self._host.shards.live, *self._host.shards.retired)]
 
     def _send(self, groups: list[str], message: Any) -> None:
         for group in groups:

@@ -26,6 +26,7 @@ from nodes.core.txn.messages import (
     DEADLOCK,
     ENDED,
     FAILED,
+    RETIRED,
     STALE,
     TXN_TOO_OLD,
     WOUNDED,
@@ -333,7 +334,7 @@ class OneShotRequest:
                 return outcome.key_record
             if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
                 raise await self._error(outcome)
-            if outcome.refusal.cause == STALE:
+            if outcome.refusal.cause in (STALE, RETIRED):
                 raise StalePlan(outcome.refusal.version)
             await self._assign_priority(self._deadline)
 
@@ -545,8 +546,8 @@ class OneShotRequest:
             attempts.remember_outcome(record.txn, ABORTED, message)
 
     def _may_retry(self, refusal: Refused) -> bool:
-        is_transient = refusal.cause in (STALE, WOUNDED, DEADLOCK, TXN_TOO_OLD, ENDED) and not is_fenced(refusal)
-        return is_transient and self._on_started is None and self._host.now < self._deadline
+        is_transient = refusal.cause in (STALE, RETIRED, WOUNDED, DEADLOCK, TXN_TOO_OLD, ENDED)
+        return is_transient and not is_fenced(refusal) and self._on_started is None and self._host.now < self._deadline
 
     async def _assign_priority(self, deadline: int) -> None:
         """Gives the request a priority. Without one, a retry would lose to every transaction that began meanwhile."""

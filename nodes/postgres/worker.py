@@ -25,6 +25,7 @@ from nodes.sql.databases import database_def
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import PlanCache, has_long_values, key_of, prepare
 from nodes.sql.schema import NO_LAYER, CatalogLayer, DatabaseDef
+from nodes.sql.shard_map import ShardMap
 from txstore.errors import TooLarge
 from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
 
@@ -184,7 +185,7 @@ class PlanStatements(msgspec.Struct, array_like=True, tag="plan"):
     result_type: ClassVar[Any] = PreparedRequest
 
     statements: list[Statement]
-    shards: int
+    shards: ShardMap
     now_us: int
     catalog_ts: int = 0
     templates: list[int] = []

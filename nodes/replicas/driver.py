@@ -22,13 +22,14 @@ import msgspec
 
 from nodes.constants import SYSTEM_SHARD, Constants
 from nodes.core.bootstrap import ClusterIdentity
-from nodes.core.engine import DecisionStore, Engine, Store, StoreBlocked, StoreManager
+from nodes.core.engine import CHILD_BASE_SLOT, DecisionStore, Engine, NewStore, Store, StoreBlocked, StoreManager
 from nodes.core.entry import Entry
 from nodes.core.host import GATEWAY, StateMachine
 from nodes.core.locality import Locality
 from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Members, ReplicaAdded, decode_members, newer
 from nodes.core.oracle import TimestampBatcher, TimestampRequest, TimestampResponse
 from nodes.core.paxos.replica import PaxosReplica
+from nodes.core.raft.messages import Compacted
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import (
     TICK_MS,
@@ -61,6 +62,7 @@ from nodes.messages import (
     MoveLeaderRequest,
     MoveLeaderResponse,
     SegmentBoundary,
+    SplitRequest,
     encode_record,
 )
 from nodes.recorders.activity import (
@@ -74,6 +76,7 @@ from nodes.recorders.activity import (
 )
 from nodes.recorders.lock_waits import LockWaits
 from nodes.recorders.trace import TraceRecorder
+from nodes.replicas import tombstones
 from nodes.replicas.clock import SlewingClock
 from nodes.replicas.compaction import Compaction
 from nodes.replicas.consistency_check import ConsistencyChecker
@@ -85,7 +88,9 @@ from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.replicas.router import Router, initial_placement
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
+from nodes.replicas.splitter import Splitter
 from nodes.sql.schema import Fragment
+from nodes.sql.shard_map import ShardMap
 from txstore.errors import ErrorInfo, ReplicaStopped, StoreDamaged, StoreError, Unavailable
 from txstore.protocol import ids
 from txstore.protocol.ids import node_name
@@ -94,6 +99,7 @@ FOLLOWER_BATCH = 64  # entries
 # Writing the largest row blocks the event loop for up to 0.3 s (measured), so a node's followers apply one large entry
 # at a time, with heartbeats in between.
 LARGE_ENTRY_BYTES, PAUSE_TICKS = 4 << 20, 3
+APPLY_SPLIT_TICKS = 20  # a follower may hear of a split this long before it applies it
 HANDOVERS_KEPT = 64  # remembered handover requests
 ORACLE_GROUP = "c1"
 REPEAT_TIMESTAMP_TICKS = 6
@@ -132,9 +138,11 @@ class Group:
         self.log = log
         self.store = store
         self.transfer = SnapshotTransfer(self, stores, driver.boot << 40)
+        self.splitter = Splitter(self)
         self.consistency = ConsistencyChecker(self)
         self.lock_waits = LockWaits(self, driver.counts.lock_waits, driver.env.monotonic_ms)
         self.elections_won = 0
+        self._started_at = driver.now
         self.node = driver.node
         self.served_epoch = 0
         self._ready_epoch = 0  # the epoch that this replica leads, once one of its entries is applied
@@ -258,6 +266,8 @@ class Group:
             self.consistency.receive(sender, message)
         elif kind is MoveLeaderRequest:
             self.on_move_leader(message)
+        elif kind is SplitRequest:
+            self.splitter.on_request()
         elif kind is AdminRequest:
             self.driver.placement.on_admin_request(self, message)
         else:
@@ -293,6 +303,7 @@ class Group:
                 self.transfer_leadership(preferred)
         self._is_apply_due = bool(self._unapplied)
         self.machine.tick()
+        self.splitter.tick()
         self.transfer.tick()
         self.consistency.tick()
         self.lock_waits.tick(self.machine)
@@ -301,7 +312,7 @@ class Group:
         """Switches to a store copied from the leader of `epoch`, and rebuilds the state machine from it."""
         assert not self.served_epoch, "a serving leader must not replace its store"
         assert store.applied > self.delivered_slot, "the new store must have applied more entries"
-        if self.log.needs_snapshot:
+        if self.log.needs_snapshot and not self.is_new_child:
             self.driver.events.record(REPLICA_REBUILT, self.node, self.group)
         self.store = store
         self.applied_slot = self.synced_slot = store.applied
@@ -312,6 +323,24 @@ class Group:
             self._adopt_members(store.configuration)
         self._mark_dirty()
 
+    @property
+    def is_new_child(self) -> bool:
+        """Returns whether a split has made this replica, and it has had no store yet."""
+        is_at_base = self.log.needs_snapshot and self.log.first_slot == CHILD_BASE_SLOT + 1
+        return is_at_base and not self._damage and self.driver.placement.parent_of(self.group) > 0
+
+    @property
+    def expects_local_store(self) -> bool:
+        """Returns whether this node's replica of the parent is building the store, or is about to apply the split."""
+        parent = self.driver.groups.get(self.driver.placement.parent_of(self.group)) if self.is_new_child else None
+        return parent is not None and (parent.splitter.is_building or self.now < self._started_at + APPLY_SPLIT_TICKS)
+
+    def begin_with(self, store: NewStore) -> None:
+        """Installs the store that a split has built. The parent's leader stands for election at once."""
+        self.transfer.install(store, 0)
+        if not (self.stop_reason or self.leader) and self.configuration.members.voters[0] == self.node:
+            cast(RaftReplica, self.log).campaign()
+
     def reconfigure(self, members: Members) -> None:
         """Proposes new members. Raises NotLeader or ChangeRefused."""
         self.log.reconfigure(members, self.served_epoch)
@@ -321,6 +350,8 @@ class Group:
         """Adopts members that are chosen and applied."""
         self.configuration = newer(self.configuration, configuration)
         self.driver.placement.update_members(self.group, self.configuration)
+        if configuration.members.split is not None:
+            self.splitter.wake()
 
     def compact(self, slot: int) -> None:
         self.log.compact(slot)
@@ -396,6 +427,8 @@ class Group:
         """Returns why the replica has stopped or is waiting for a store, or "" if it is running."""
         if self.stopped or not self.log.needs_snapshot:
             return self.stopped
+        if self.is_new_child:
+            return "it is new, and waits for its rows from the split"
         return f"{self._damage or 'its store is lost'}; it waits for a copy of the leader's"
 
     def fail(self, error: ReplicaStopped) -> None:
@@ -416,6 +449,7 @@ class Group:
         self.stopped = reason
         if self.served_epoch:
             self._stop_serving()
+        self.splitter.close()
         driver = self.driver
         driver.router.remove_local(self.group)
         driver.log.critical("replica of %s stopped: %s", self.group, reason)
@@ -531,12 +565,12 @@ class Driver:
         self.locality = locality or Locality(node_name(node))
         self.copy_limit = RateLimit()
         self.cluster_id = cluster_identity.cluster_id
-        self.shards, self.replicas = cluster_identity.shards, cluster_identity.replicas
+        self.shards, self.replicas = ShardMap(cluster_identity.shards), cluster_identity.replicas
         self.constants = constants or Constants()
         self.rng = env.rng
         self.now = self.followers_apply_at = 0  # ticks; followers pause after a large entry
         self.env, self.journal, self.stores, self.network, self.log = env, journal, stores, network, log
-        initial_members = initial_placement(len(cluster_identity.incarnations), self.shards, self.replicas)
+        initial_members = initial_placement(len(cluster_identity.incarnations), self.shards.initial, self.replicas)
         self.coordinators = sum(name[0] == "c" for name in initial_members)
         self.router = Router(initial_members)
         self.placement = Placement(self, initial_members, cluster_identity.incarnations)
@@ -576,6 +610,8 @@ class Driver:
         """Starts a replica from its store and its journal records. `damage` says why it has lost its last store."""
         core: LogFactory = PaxosReplica if name[0] == "c" else RaftReplica
         config = self.placement.configuration_of(name, store, records)
+        if any(isinstance(each, ReplicaAdded) and each.slot == CHILD_BASE_SLOT for each in records):
+            records = [Compacted(CHILD_BASE_SLOT, 0), *records]  # a split has made it
         preferred = config.members.voters[0] == self.node
         log = core(
             self.node, config, records, self.rng, self._timing, preferred, LogPosition(store.applied, store.epoch)
@@ -669,6 +705,9 @@ class Driver:
 
     def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None:
         self.router.on_leader_hint(group, refused_by, leader)
+
+    def on_retired(self, shard: str) -> None:
+        self.placement.on_retired(ids.group_code(shard))
 
     def clock_ms(self) -> int:
         return self.env.clock_ms()
@@ -812,6 +851,9 @@ class Driver:
             self.gossip.on_request(sender, message)
             return
         group = self.groups.get(code)
+        if group is None and (split_ts := self.placement.membership.deleted.get(code)):
+            tombstones.answer(self, ids.group_name(code), split_ts, sender, message)
+            return
         if group is None or group.stopped:
             if type(message) not in LOG_MESSAGES:
                 self.gossip.redirect(sender, ids.group_name(code))

@@ -10,15 +10,16 @@ from logging import Logger
 from typing import Any, Protocol
 
 from nodes.constants import Constants
-from nodes.core.engine import Store, StoreManager
+from nodes.core.engine import NewStore, Store, StoreManager
 from nodes.core.host import Host, StateMachine
 from nodes.core.locality import Locality
 from nodes.core.membership import Configuration, Members, ReplicaAdded
 from nodes.core.replicated_log import ReplicatedLog
 from nodes.core.snapshot_transfer import RateLimit
-from nodes.environment import JournalWriter, Network
+from nodes.environment import Environment, JournalWriter, Network
 from nodes.recorders.activity import EventLog
 from nodes.replicas.router import Router
+from nodes.sql.shard_map import ShardMap
 from txstore.errors import ReplicaStopped
 
 
@@ -30,6 +31,10 @@ class SnapshotTransfers(Protocol):
 
 class Journaled(Protocol):
     def records(self) -> list[bytes]: ...
+
+
+class LocalPlacement(Journaled, Protocol):
+    def is_joining(self, code: int) -> bool: ...
 
 
 class Replica(Host, Protocol):
@@ -54,6 +59,9 @@ class Replica(Host, Protocol):
     def delivered_slot(self) -> int: ...
     @property
     def stop_reason(self) -> str: ...
+    @property
+    def expects_local_store(self) -> bool: ...
+    def begin_with(self, store: NewStore) -> None: ...
     def flush(self) -> None: ...
     def compact(self, slot: int) -> None: ...
     def replace(self, store: Store, epoch: int) -> None: ...
@@ -67,12 +75,13 @@ class Replica(Host, Protocol):
 class LocalNode(Protocol):
     node: int
     now: int
-    shards: int
+    shards: ShardMap
     replicas: int
     constants: Constants
     locality: Locality
     copy_limit: RateLimit
     log: Logger
+    env: Environment
     events: EventLog
     journal: JournalWriter
     network: Network
@@ -82,7 +91,7 @@ class LocalNode(Protocol):
     @property
     def groups(self) -> Mapping[int, Replica]: ...
     @property
-    def placement(self) -> Journaled: ...
+    def placement(self) -> LocalPlacement: ...
     @property
     def recovery_points(self) -> Journaled: ...
     def add_replica(self, name: str, store: Store, records: list[Any], damage: str) -> None: ...

@@ -11,12 +11,13 @@ An older membership entry never overrides a newer one.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.engine import Store
+from nodes.core.engine import CHILD_BASE_SLOT, Store
 from nodes.core.host import GATEWAY
 from nodes.core.membership import (
     ChangeRefused,
@@ -26,6 +27,7 @@ from nodes.core.membership import (
     ReplicaAdded,
     ReplicaRemoved,
     apply_command,
+    initial_configuration,
     newer,
     next_membership_step,
     next_step,
@@ -41,6 +43,9 @@ ANNOUNCE_TICKS = 100
 INTRODUCE_TICKS = 20
 HAND_OVER_TICKS = 40
 STEP_TICKS = 10
+NO_MEMBERS = initial_configuration()
+_CHANGES = (ReplicaAdded, ReplicaRemoved)
+NEVER_AGAIN = 1 << 62  # exceeds every slot, so no late announcement starts the replica again
 LEFT = "this node has left the group"
 
 
@@ -67,9 +72,10 @@ class Placement:
 
     def local_groups(self, records: Mapping[int, Iterable[Any]]) -> Iterator[str]:
         """Yields the groups that have a replica on this node, according to the journal."""
-        for name, initial in self.initial_configs.items():
-            code = ids.group_code(name)
-            changes = [record for record in records.get(code, ()) if isinstance(record, ReplicaAdded | ReplicaRemoved)]
+        added = [code for code in sorted(records) if any(isinstance(each, _CHANGES) for each in records[code])]
+        for name in dict.fromkeys([*self.initial_configs, *map(ids.group_name, added)]):
+            code, initial = ids.group_code(name), self.initial_configs.get(name, NO_MEMBERS)
+            changes = [record for record in records.get(code, ()) if isinstance(record, _CHANGES)]
             last = changes[-1] if changes else None
             if isinstance(last, ReplicaRemoved):
                 self.removed_at[code] = last.slot
@@ -101,7 +107,7 @@ class Placement:
 
     def configuration_of(self, group: str, store: Store, records: Iterable[Any]) -> Configuration:
         """Returns the newest members in this node's store and journal."""
-        config = store.configuration or self.initial_configs[group]
+        config = store.configuration or self.initial_configs.get(group, NO_MEMBERS)
         for record in records:
             if isinstance(record, ReplicaAdded):
                 config = newer(config, record.configuration)
@@ -120,7 +126,9 @@ class Placement:
 
     def update_members(self, group: str, configuration: Configuration) -> None:
         """Adopts chosen members if they are newer, and passes them to the router and, for `s0`, to the network."""
-        if configuration.slot <= self._configs[group].slot:
+        if group not in self._configs:
+            self.on_retired(self.parent_of(group))
+        if group not in self._configs or configuration.slot <= self._configs[group].slot:
             return
         self._configs[group] = configuration
         self.driver.router.on_members(group, configuration.members.voters)
@@ -128,6 +136,56 @@ class Placement:
             self.driver.network.on_membership(self.membership)
             self._connected_slot = configuration.slot  # nodes in later entries are passed to the network again
         self.driver.log.info("%s: members are %s", group, describe_members(configuration.members))
+        self._follow_splits(group, configuration.members)
+
+    # -- following splits
+
+    def parent_of(self, group: str) -> int:
+        """Returns the number of the shard whose split makes this group, or 0."""
+        return self.driver.shards.parent_of(ids.group_code(group)) if group[0] == "s" else 0
+
+    def is_joining(self, code: int) -> bool:
+        """Returns whether this node is about to start a replica."""
+        return code in self._joining or self._is_due_child(code)
+
+    def on_retired(self, shard: int) -> None:
+        """Learns that a shard has split. Until its children's members are known, its own serve as a guess."""
+        if not shard or shard in self.driver.shards.retired:
+            return
+        self.on_retired(self.driver.shards.parent_of(shard))
+        self.driver.shards = self.driver.shards.after_split(shard)
+        voters = self.members(ids.group_name(shard)).voters
+        for child in map(ids.group_name, self.driver.shards.children_of(shard)):
+            self._configs[child] = initial_configuration(*voters)
+            self.driver.router.on_members(child, voters)
+
+    def _follow_splits(self, group: str, members: Members) -> None:
+        """Replicas start and end in a later turn, because the node may still be loading them."""
+        driver = self.driver
+        if members.split is not None:
+            for child in driver.shards.children_of(ids.group_code(group)):
+                self.update_members(
+                    ids.group_name(child), Configuration(CHILD_BASE_SLOT, Members(members.split.voters))
+                )
+                driver.env.call_soon(partial(self._start_child, child))
+        for shard in members.membership.deleted:
+            self.on_retired(shard)
+            if self._configs.pop(ids.group_name(shard), None) is not None:
+                driver.env.call_soon(partial(self._delete, shard))
+
+    def _is_due_child(self, code: int) -> bool:
+        config = self._configs.get(ids.group_name(code), NO_MEMBERS)
+        is_new = code not in self.driver.groups and code not in self.removed_at
+        return is_new and config.slot == CHILD_BASE_SLOT and self.driver.node in config.members.voters
+
+    def _start_child(self, code: int) -> None:
+        if self._is_due_child(code):
+            self._begin(code, MembersAnnouncement(*self._configs[ids.group_name(code)], self.membership_slot))
+
+    def _delete(self, code: int) -> None:
+        if code in self.driver.groups:
+            self._leave(self.driver.groups[code], NEVER_AGAIN)
+        self.driver.router.on_deleted(ids.group_name(code), self.driver.node)
 
     # -- announcing members
 
@@ -195,9 +253,9 @@ class Placement:
 
     def on_announcement(self, code: int, message: MembersAnnouncement) -> None:
         name = ids.group_name(code)
+        self.update_members(name, Configuration(message.slot, message.members))
         if name not in self._configs:
             return
-        self.update_members(name, Configuration(message.slot, message.members))
         message = self._remember(name, message)
         is_member = self.driver.node in message.members.all
         group = self.driver.groups.get(code)
@@ -215,6 +273,8 @@ class Placement:
             del self._joining[code]
             if code not in self.driver.groups:
                 self.driver.join(code, joined)
+            if code in self.membership.deleted:
+                self._delete(code)
 
         self.driver.persist(encode_record((code, joined)), durable)
 
@@ -240,7 +300,7 @@ class Placement:
         members, membership_slot = group.configuration.members, self.membership_slot
         if members.membership_slot > membership_slot:
             return  # an earlier leader knew a newer membership
-        max_voters = max(len(self.initial_members[group.group]), self.driver.replicas)
+        max_voters = max(len(self.initial_members.get(group.group, ())), self.driver.replicas)
         if group.group == SYSTEM_SHARD:
             step = next_membership_step(members, max_voters, group.log.is_caught_up, self._is_drained)
         else:
@@ -254,7 +314,9 @@ class Placement:
     def _preferred_place(self, group: str) -> int:
         """Returns which voter of a growing group, counted from 1, becomes its preferred leader. Otherwise the first
         node would lead all groups."""
-        return initial_placement(self.driver.replicas, self.driver.shards, self.driver.replicas).get(group, (1,))[0]
+        return initial_placement(self.driver.replicas, self.driver.shards.initial, self.driver.replicas).get(
+            group, (1,)
+        )[0]
 
     def _reaches_majority(self, group: Replica, members: Members) -> bool:
         """Without a reachable majority of the new members, a change could be neither finished nor undone."""

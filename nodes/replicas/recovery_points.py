@@ -50,7 +50,7 @@ class RecoveryPoints:
 
     def on_closed(self, message: ClosedTimestampResponse) -> None:
         """Keeps the older answer, because a replica that always lags might never reach the newest one."""
-        if message.ts > self._closed[message.shard].ts:
+        if message.shard in self._closed and message.ts > self._closed[message.shard].ts:
             self._unapplied.setdefault(message.shard, message)
 
     def tick(self) -> None:

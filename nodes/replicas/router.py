@@ -39,6 +39,11 @@ class Router:
         announced_epoch, leader = self._announced.get(group, (0, 0))
         return leader if announced_epoch > epoch else 0
 
+    def on_deleted(self, group: str, node: int) -> None:
+        """From now on, this `node` answers for the group itself (tombstones.py)."""
+        self.members.pop(group, None)
+        self.add_local(group, lambda: node)
+
     def tick(self) -> None:
         self._hints = {group: (leader, ticks - 1) for group, (leader, ticks) in self._hints.items() if ticks > 1}
 

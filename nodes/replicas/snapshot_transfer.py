@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from nodes.core.engine import IncomingSnapshot, Store, StoreBlocked, StoreManager, StoreSnapshot
+from nodes.core.engine import IncomingSnapshot, NewStore, Store, StoreBlocked, StoreManager, StoreSnapshot
 from nodes.core.snapshot_transfer import (
     NOT_STARTED,
     REQUEST_TICKS,
@@ -62,7 +62,8 @@ class SnapshotTransfer:
 
     def tick(self) -> None:
         group = self.group
-        if group.log.needs_snapshot and group.leader and group.now % REQUEST_TICKS == 0:
+        needs_copy = group.log.needs_snapshot and not group.expects_local_store
+        if needs_copy and group.leader and group.now % REQUEST_TICKS == 0:
             group.send(group.leader, group.group, SnapshotRequest(group.log.first_slot - 1))
         lagging_peers = self._lagging_peers()
         if not lagging_peers and not self._outgoing:
@@ -225,12 +226,12 @@ class SnapshotTransfer:
             if error is not None or group.stopped or not self._is_useful(receiver.slot):
                 incoming.discard()
             else:
-                self._install(incoming, receiver.epoch)
+                self.install(incoming, receiver.epoch)
             self._acknowledge(receiver.sender, receiver.transfer_id, receiver.size)
 
         self.group.in_thread(incoming.seal, sealed)
 
-    def _install(self, incoming: IncomingSnapshot, epoch: int) -> None:
+    def install(self, incoming: NewStore, epoch: int) -> None:
         try:
             self._swap_store(incoming.install(), epoch)
         except ReplicaStopped as error:  # the copy was damaged on its way to the disk, and is already the group's store

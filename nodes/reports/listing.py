@@ -11,7 +11,6 @@ import heapq
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.sql.databases import all_databases, database_def, find_database, require_database
-from nodes.sql.keys import slots_of_shard
 from nodes.sql.schema import ColumnDef, TableDef
 from nodes.sql.values.types import to_client
 from nodes.sql.versions import schema_object
@@ -73,9 +72,9 @@ def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
 
 
 def shards(host: GatewayHost) -> list[ShardInfo]:
-    """Returns every shard, `s0` first."""
-    numbers = range(1, host.shards + 1)
-    slots = {f"s{number}": [slots_of_shard(number, host.shards)] for number in numbers}
+    """Returns every live shard, `s0` first."""
+    ranges = {number: host.shards.slots_of(number) for number in sorted(host.shards.live)}
+    slots = {f"s{number}": [(each[0], each[-1])] for number, each in ranges.items()}
     return [_shard(name, owned, host) for name, owned in {"s0": [], **slots}.items()]
 
 

@@ -2,7 +2,7 @@
 
 Binding checks the parameters, picks the shards and lists the locks; the plan has precomputed the rest (plan.py).
 
-*Invariants*: only `nodes.sql.keys` maps keys to shards. A key that contains NULL matches no row and is not locked.
+*Invariants*: only `nodes.sql.keys` maps keys to slots. A key that contains NULL matches no row and is not locked.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from nodes.sql.plan import (
     ShardSql,
 )
 from nodes.sql.schema import BYTEA, CATALOG_TABLE, SKIP_LOCKED, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_PARAMETERS
 from nodes.sql.time_budget import check_copies
 from nodes.sql.values import types
@@ -122,14 +123,14 @@ class KeyLocator:
         self.encode_shard = keys.encoder(tuple(table.columns[i].type for i in table.shard_by))
         self.shard_at = [key_columns.index(i) for i in table.shard_by if i in key_columns]
 
-    def locate(self, values: Sequence[Value], shards: int) -> tuple[list[bytes], int]:
+    def locate(self, values: Sequence[Value], shards: ShardMap) -> tuple[list[bytes], int]:
         """Returns the lock-tree path over the first `depth` values, and the number of the shard."""
         path = self.path(values)
         if self.shard_depth:
             part = path[self.shard_depth - 1]
         else:
             part = self.encode_shard([values[i] for i in self.shard_at])
-        return path, keys.shard_of_slot(keys.slot_of(part), shards)
+        return path, shards.shard_of(keys.slot_of(part))
 
     def locks(self, table_lock: Lock, path: list[bytes], intention: str, mode: str) -> list[Lock]:
         """Returns `table_lock`, `intention` locks along the path, and a `mode` lock on its last node."""
@@ -179,10 +180,10 @@ class KeyRouter:
         self.intention_lock = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
         self.table = self.intention_lock if depth else Lock(table.id, b"", mode)
 
-    def targets(self, pool: Sequence[Value], shards: int) -> LocksByShard:
+    def targets(self, pool: Sequence[Value], shards: ShardMap) -> LocksByShard:
         if self.single is not None:
             values: Sequence[Value] = [pool[i] for i in self.single]
-            return {1: [self.intention_lock]} if None in values else self._targets(values, shards)
+            return {shards.live[0]: [self.intention_lock]} if None in values else self._targets(values, shards)
         found: dict[int, dict[bytes, Lock]] = {}
         combinations = list(product(*([pool[i] for i in part] for part in self.parts)))
         check_copies(chain.from_iterable(combinations))
@@ -190,13 +191,15 @@ class KeyRouter:
             if None not in values:
                 for shard, locks in self._targets(values, shards).items():
                     found.setdefault(shard, {}).update([(lock.key, lock) for lock in locks])
-        return {shard: list(locks.values()) for shard, locks in found.items()} or {1: [self.intention_lock]}
+        return {shard: list(locks.values()) for shard, locks in found.items()} or {
+            shards.live[0]: [self.intention_lock]
+        }
 
-    def _targets(self, values: Sequence[Value], shards: int) -> LocksByShard:
+    def _targets(self, values: Sequence[Value], shards: ShardMap) -> LocksByShard:
         """Routes one combination of values of the named columns."""
         if self.every_shard:
             locks = self.keys.locks(self.table, self.keys.path(values), self.intention, self.mode)
-            return dict.fromkeys(range(1, shards + 1), locks)
+            return dict.fromkeys(shards.live, locks)
         path, shard = self.keys.locate(values, shards)
         return {shard: self.keys.locks(self.table, path, self.intention, self.mode)}
 
@@ -208,12 +211,12 @@ class FixedShardRouter:
     point = False
     is_narrow = False
 
-    def __init__(self, shard: int, locks: list[Lock]) -> None:
+    def __init__(self, shard: int | None, locks: list[Lock]) -> None:
         self.shard = shard
         self.locks = locks
 
-    def targets(self, pool: Sequence[Value], shards: int) -> LocksByShard:
-        return {self.shard: self.locks}
+    def targets(self, pool: Sequence[Value], shards: ShardMap) -> LocksByShard:
+        return {shards.live[0] if self.shard is None else self.shard: self.locks}
 
 
 class SearchBinder:
@@ -224,14 +227,14 @@ class SearchBinder:
         self._writes = plan.kind != "select"
         table = search.table
         self._tables = [] if table is None else [(table.id, table.version)]
-        self.route: KeyRouter | FixedShardRouter = FixedShardRouter(1, [])
+        self.route: KeyRouter | FixedShardRouter = FixedShardRouter(None, [])
         if table is not None and search.route is not None:
             is_catalog = table.id == CATALOG_TABLE
             self.route = (
                 FixedShardRouter(0, [Lock(table.id, b"", "S")]) if is_catalog else KeyRouter(table, search.route)
             )
 
-    def bind(self, statement: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
+    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
         search, merge = self._search, self._merge
         pool = values + search.constants if search.constants else values
         targets = self.route.targets(pool, shards)
@@ -294,7 +297,7 @@ class InsertBinder:
         self._tables, self._table_lock = [(table.id, table.version)], Lock(table.id, b"", "IX")
         self._head = insert_head(table)
 
-    def bind(self, statement: int, values: list[Value], shards: int, expect_rows: int) -> BoundStatement:
+    def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
         insert, width = self._insert, len(self._table.columns)
         pool = values + insert.constants
         for computed in insert.computed:
@@ -376,9 +379,15 @@ class Binder:
             self.pushdown = InsertBinder(plan, plan.pushdown, self._merge)
 
     def bind(
-        self, statement: int, params: Params, shards: int, expect_rows: int = -1, now: int = 0, as_text: bool = False
+        self,
+        statement: int,
+        params: Params,
+        shards: ShardMap,
+        expect_rows: int = -1,
+        now: int = 0,
+        as_text: bool = False,
     ) -> BoundStatement:
-        """Binds for `shards` user shards. `now` is the transaction's time in microseconds since 1970. Raises
+        """`now` is the transaction's time in microseconds since 1970. Raises
         BadRequest for missing or invalid parameters."""
         plan, values = self.plan, self.arguments.values(params, now, as_text)
         if self.pushdown is not None:

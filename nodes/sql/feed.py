@@ -150,19 +150,21 @@ def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) ->
     return schema.literal(copy.columns[position].missing_value)
 
 
-def parts_for(stream: FeedStream, position: FeedPosition, shards: int, limit: int) -> dict[str, list[schema.Fragment]]:
+def parts_for(
+    stream: FeedStream, position: FeedPosition, shards: list[str], limit: int
+) -> dict[str, list[schema.Fragment]]:
     """Each fragment names a lock on the whole table, so that its snapshot waits for the commits in flight."""
     table, reached = stream.table, (position.table, position.shard)
     keys = [table.columns[at].sql for at in table.primary_key]
     entries, locks, parts = [(table.id, table.version)], [Lock(table.id, b"", "S")], {}
-    for shard in range(shards):
-        source = (table.id, stream.first_shard(shards) + shard)
+    for shard, name in enumerate(shards):
+        source = (table.id, stream.first_shard(len(shards)) + shard)
         ts = max(stream.after, position.ts + int(position.shard > 0 and source < reached))
         key = position.key if source == reached and ts == position.ts else []
         since = schema.FeedScan(
-            ts, key, table.physical, keys, stream.values, limit, PAGE_BYTES // shards, stream.part, stream.identity
+            ts, key, table.physical, keys, stream.values, limit, PAGE_BYTES // len(shards), stream.part, stream.identity
         )
-        parts[f"s{shard + 1}"] = [schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
+        parts[name] = [schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
     return parts
 
 

@@ -159,13 +159,3 @@ def slot_of(key: bytes) -> int:
 
 def shard_slot(types: Sequence[str], values: Sequence[Value]) -> int:
     return slot_of(encode(types, values))
-
-
-def shard_of_slot(slot: int, shards: int) -> int:
-    """Returns the user shard (1 to `shards`) that owns the slot."""
-    return 1 + slot * shards // SHARD_SLOTS
-
-
-def slots_of_shard(shard: int, shards: int) -> tuple[int, int]:
-    """Returns the first and the last slot that the user shard owns."""
-    return -(-(shard - 1) * SHARD_SLOTS // shards), -(-shard * SHARD_SLOTS // shards) - 1

@@ -14,6 +14,7 @@ from nodes.sql.gather.planner import uses_index
 from nodes.sql.literals import SplitText, as_parameter
 from nodes.sql.plan import BoundStatement, GatherPlan, PreparedRequest
 from nodes.sql.schema import TableDef
+from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
@@ -175,7 +176,7 @@ def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
 
 
 def prepare(
-    statements: Sequence[Statement], binder_of: Callable[[int], Binder], shards: int, now_us: int
+    statements: Sequence[Statement], binder_of: Callable[[int], Binder], shards: ShardMap, now_us: int
 ) -> PreparedRequest:
     """`binder_of` returns the plan of the statement with that number. `now_us` is the transaction's time. Errors are
     returned in the result; only BudgetExceeded is raised."""
@@ -204,7 +205,7 @@ def _mixed_ddl_error() -> NotSupported:
     return NotSupported(message, sqlstate="25001")
 
 
-def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us: int) -> BoundStatement:
+def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, now_us: int) -> BoundStatement:
     if statement.is_described:
         return binder.describe()
     if binder.plan.denial is not None:
@@ -238,7 +239,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: int, now_us
     return bound
 
 
-def _choose_paging(statement: Statement, bound: BoundStatement, shards: int) -> None:
+def _choose_paging(statement: Statement, bound: BoundStatement, shards: ShardMap) -> None:
     """Such a SELECT has a gathered plan even if the shards could run it."""
     page, gathered = statement.page, bound.gathered
     if page is not None and page.shard:

@@ -12,6 +12,7 @@ import msgspec
 
 from nodes.sql.binding import KeyLocator, placeholders
 from nodes.sql.schema import BIGINT, ColumnDef, Fragment, Lock, SequenceDef, SequenceState, TableDef
+from nodes.sql.shard_map import ShardMap
 
 COLUMNS = tuple([ColumnDef(name, BIGINT, True) for name in ("one", "last_value", "is_called")])
 
@@ -104,7 +105,7 @@ def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) ->
     return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(sequence, state), condition)
 
 
-def shard_of(sequence: TableDef, shards: int) -> str:
+def shard_of(sequence: TableDef, shards: ShardMap) -> str:
     return f"s{KeyLocator(sequence, (0,), 1).locate([sequence.id], shards)[1]}"
 
 

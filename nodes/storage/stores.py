@@ -17,9 +17,10 @@ from pathlib import Path
 
 from nodes.core.engine import Store, StoreBlocked
 from nodes.storage.files import FileSystem
+from nodes.storage.sqlite.split import ChildEngine
 
 _NAME = re.compile(r"(?P<group>[cs]\d+)\.(?P<number>\d+)\.db")
-_STORE_FILE = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming)")
+_STORE_FILE = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming|split-\d+(-wal|-shm)?)")
 
 
 class SqliteStores:
@@ -31,6 +32,7 @@ class SqliteStores:
         self._open_file = open_file
         self._numbers: dict[str, int] = {}
         self._open: list[Store] = []
+        self._children = 0
         self._remove_leftovers()
 
     def _remove_leftovers(self) -> None:
@@ -53,6 +55,10 @@ class SqliteStores:
 
     def incoming(self, group: str) -> IncomingFile:
         return IncomingFile(self, group, self._directory / f"{group}.incoming")
+
+    def child(self, parent: str, group: str, slots: range) -> ChildFile:
+        self._children += 1
+        return ChildFile(self, group, str(self._directory / f"{parent}.split-{self._children}"), slots)
 
     def install(self, group: str, file: Path) -> Store:
         """Makes `file` the group's store. After StoreBlocked or OSError, the group keeps its old store."""
@@ -133,3 +139,34 @@ class IncomingFile:
             os.close(self._fd)
             self._fd = -1
         self._path.unlink(missing_ok=True)
+
+
+class ChildFile:
+    """Implements `ChildStore`."""
+
+    def __init__(self, stores: SqliteStores, group: str, path: str, slots: range) -> None:
+        self.path, self.slots = path, slots
+        self._stores, self._group = stores, group
+        self._engine: ChildEngine | None = None
+
+    def open(self, content: bytes) -> ChildEngine:
+        self._engine = ChildEngine(Path(self.path), self.slots)
+        return self._engine
+
+    def seal(self) -> None:
+        assert self._engine is not None, "a child's store is copied before it is sealed"
+        self._engine.rebase()
+        self._engine.close()
+        if Path(f"{self.path}-wal").exists():  # closing does not report a failed checkpoint
+            raise StoreBlocked(f"{self.path} could not be written")
+        with Path(self.path).open("rb") as file:
+            os.fsync(file.fileno())
+
+    def install(self) -> Store:
+        return self._stores.install(self._group, Path(self.path))
+
+    def discard(self) -> None:
+        if self._engine is not None:
+            self._engine.close()
+        for suffix in ("", "-wal", "-shm"):
+            Path(self.path + suffix).unlink(missing_ok=True)

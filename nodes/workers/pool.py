@@ -13,7 +13,7 @@ Many users could keep all workers busy with tasks that are not yet known to be l
 *foreground* tasks run at once, and they count as long sooner. Interactive flows have their own quota. A new worker is
 slow until PostgreSQL has filled its caches, so one warm worker is reserved for interactive flows.
 
-The log of continuous backups has a flow that never goes to the background, because it must keep up with the commits.
+Continuous backups and splits have flows that never go to the background, because they must keep up with the commits.
 
 *Invariants*: `callback` is called exactly once, after `submit` has returned, unless the task is cancelled first. A flow
 has at most MAX_PER_FLOW workers. At most MAX_LONG long tasks run, so short ones never wait for their end. A task is
@@ -35,6 +35,7 @@ import msgspec
 
 from nodes.core.work import CorruptionDetected, Evaluate, ReadRows, WorkCallback
 from nodes.fairness import HEAVY_S, WorkerUsage
+from nodes.storage.sqlite.split import CopySlots
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.priority import EXITED, SLEEPING, PostgresBackend, ProcessHandle
 from nodes.workers.tasks import BackendConnected, Maintenance, TaskResult, WorkerReady, WorkerTask, replies, task_frame
@@ -68,7 +69,7 @@ log = logging.getLogger("txstore.node")
 class Flow(NamedTuple):
     user: int
     is_for_scans: bool
-    is_for_archiver: bool = False
+    must_keep_up: bool = False
 
 
 class QueueKey(NamedTuple):
@@ -86,7 +87,7 @@ class PendingTask:
     def __init__(self, task: WorkerTask, result_type: Any, user: int, callback: WorkCallback) -> None:
         self.task = task
         self.result_type = result_type
-        self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)), _is_for_archiver(task))
+        self.flow = Flow(user, isinstance(task.work, (ReadRows, Evaluate)), _must_keep_up(task))
         self.callback = callback
         self.worker: Worker | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -105,8 +106,10 @@ class PendingTask:
             self.timer.cancel()
 
 
-def _is_for_archiver(task: WorkerTask) -> bool:
+def _must_keep_up(task: WorkerTask) -> bool:
     work = task.work
+    if isinstance(work, CopySlots):
+        return True
     return isinstance(work, ReadRows) and any(f.versions is not None and f.versions.is_urgent for f in work.fragments)
 
 
@@ -315,7 +318,7 @@ class WorkerPool:
         count = min(len(self._waiting[queue]), MAX_PER_FLOW - self._busy.get(queue.flow, 0))
         if queue.is_long:
             return min(count, MAX_LONG - self._count_long())
-        if not self._is_contended or self._needs_background(queue) or queue.flow.is_for_archiver:
+        if not self._is_contended or self._needs_background(queue) or queue.flow.must_keep_up:
             return count
         flows = [each.foreground_flow for each in self._workers if each.foreground_flow is not None]
         is_interactive = self._usage.is_interactive(queue.flow)
@@ -329,7 +332,7 @@ class WorkerPool:
         return sum(each.is_background for each in self._workers)
 
     def _needs_background(self, queue: QueueKey) -> bool:
-        return queue.is_long or (self._usage.is_heavy(queue.flow) and not queue.flow.is_for_archiver)
+        return queue.is_long or (self._usage.is_heavy(queue.flow) and not queue.flow.must_keep_up)
 
     def _idle_for(self, queue: QueueKey) -> Worker | None:
         """Returns an idle worker of the right priority. Scans leave the connected ones to other tasks."""
@@ -384,7 +387,7 @@ class WorkerPool:
         was_foreground = worker.foreground_flow is not None
         if worker.is_sleeping():
             worker.slept_s += POLL_INTERVAL_S
-        if not pending.is_long and not pending.flow.is_for_archiver and self._is_long(worker):
+        if not pending.is_long and not pending.flow.must_keep_up and self._is_long(worker):
             self._usage.charge(pending.flow, 2 * HEAVY_S, self._loop.time())
             pending.is_long = True
             self._unreserve(worker)

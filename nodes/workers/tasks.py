@@ -34,6 +34,7 @@ from nodes.sql.gather.steps import (
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import TABLE, ShardRows
 from nodes.storage.merge import results_of
+from nodes.storage.sqlite.split import CopySlots
 from nodes.storage.sqlite.view import StoreView
 from txstore.errors import ErrorInfo, TooLarge
 from txstore.protocol.codec import Codec
@@ -97,6 +98,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
         | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
+        | CopySlots
     )  # fmt: skip
 
 

@@ -12,8 +12,8 @@ from nodes.core.txn.messages import CatalogVersionResponse
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.dispatch.rpc import CatalogRpc
 from nodes.reports import listing
-from nodes.sql.keys import shard_of_slot, slots_of_shard
 from nodes.sql.schema import SHARD_SLOTS, SYSTEM_TABLE, CheckDef, ColumnDef, TableDef
+from nodes.sql.shard_map import ShardMap
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.messages import TablesRequest
 from txstore.protocol.requests import TableColumn, TableInfo
@@ -124,10 +124,10 @@ def test_the_size_of_a_page_is_bounded() -> None:
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 6, 7, 999])
 def test_shards_own_all_slots_and_no_slot_twice(shards: int) -> None:
-    owned = [slots_of_shard(number, shards) for number in range(1, shards + 1)]
+    owned = [(each[0], each[-1]) for each in map(ShardMap(shards).slots_of, range(1, shards + 1))]
     assert [slot for first, last in owned for slot in range(first, last + 1)] == list(range(SHARD_SLOTS))
     for number, (first, last) in enumerate(owned, 1):
-        assert {shard_of_slot(first, shards), shard_of_slot(last, shards)} == {number}
+        assert {ShardMap(shards).shard_of(first), ShardMap(shards).shard_of(last)} == {number}
 
 
 def test_every_shard_is_listed_and_an_unknown_leader_is_zero() -> None:

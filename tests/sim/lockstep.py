@@ -14,7 +14,8 @@ from typing import Any
 from unittest.mock import patch
 
 from nodes.constants import Constants
-from nodes.messages import peer_codec
+from nodes.messages import SplitRequest, peer_codec
+from nodes.sql.shard_map import ShardMap
 from tests.sim.env.cluster import NODES, SimCluster, SimProcess
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.workloads.operations import as_received
@@ -50,6 +51,31 @@ class LockstepCluster(SimCluster):
         self.network_faults.cut_logs |= {(*pair, code) for peer in NODES for pair in ((node, peer), (peer, node))}
         self.drivers()[node - 1].groups[code].tick = lambda clock_ms: None  # type: ignore[method-assign]
 
+    def leader_of(self, group: str) -> Any:
+        """Returns the replica that serves in the newest epoch, or None."""
+        replicas = [each for driver in self.drivers() for each in driver.groups.values() if each.group == group]
+        return max([each for each in replicas if each.served_epoch], key=lambda each: each.served_epoch, default=None)
+
+    def run_until(self, condition: Callable[[], Any], step: int = 10 * MS) -> None:
+        deadline = self.timeline.now + 60 * SECOND
+        while not condition():
+            assert self.timeline.now < deadline, "it has not happened within a minute"
+            self.run(step)
+
+    def request_split(self, shard: str) -> None:
+        self.drivers()[0].to_leader(shard, SplitRequest())
+
+    def split(self, shard: str) -> None:
+        """Returns when both children serve, and all running replicas have their stores."""
+        children = ShardMap(self.cluster_identity.shards).children_of(ids.group_code(shard))
+
+        def is_done() -> bool:
+            self.request_split(shard)
+            is_waiting = any(each.stop_reason for driver in self.drivers() for each in driver.groups.values())
+            return not is_waiting and all(self.leader_of(f"s{each}") for each in children)
+
+        self.run_until(is_done, 100 * MS)
+
     def depose(self, group: str) -> int:
         """Lets the others elect a new leader, and returns the old one, which still believes that it leads."""
         old = self.drivers()[0].leader_of(group)
@@ -60,11 +86,13 @@ class LockstepCluster(SimCluster):
 
 
 @contextmanager
-def lockstep(*setup: str, nodes: int = 3, shards: int = 2) -> Iterator[LockstepCluster]:
+def lockstep(*setup: str, nodes: int = 3, shards: int = 2, **constants: int) -> Iterator[LockstepCluster]:
     later, initial = SimProcess.later, tuple(range(1, nodes + 1))
     with (
         patch.object(SimProcess, "later", lambda self, delay, callback: later(self, 0, callback)),
-        closing(LockstepCluster(7, shards, lambda process: None, constants=Constants(), initial=initial)) as cluster,
+        closing(
+            LockstepCluster(7, shards, lambda process: None, constants=Constants(**constants), initial=initial)
+        ) as cluster,
     ):
         cluster.run(SECOND)
         client = Client(cluster, 1)

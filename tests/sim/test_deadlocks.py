@@ -28,7 +28,7 @@ class Stage(SqlClient):
 
     def __init__(self) -> None:
         super().__init__(Simulation(7, "calm"))
-        shards = {id: keys.shard_of_slot(keys.shard_slot(["INT"], [id]), self.driver.shards) for id in range(1, 99)}
+        shards = {id: self.driver.shards.shard_of(keys.shard_slot(["INT"], [id])) for id in range(1, 99)}
         self.one, self.two, *_ = {shards[id]: id for id in range(1, 10)}.values()
         self.beside_two = max(id for id in shards if shards[id] == shards[self.two])
         self.rows("CREATE TABLE t (id INT PRIMARY KEY, code INT UNIQUE, a INT)")

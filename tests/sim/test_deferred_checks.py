@@ -32,7 +32,7 @@ class Family(SqlClient):
 
     def __init__(self) -> None:
         super().__init__(Simulation(7, "calm"))
-        shards = {keys.shard_of_slot(keys.shard_slot(["INT"], [id]), self.driver.shards): id for id in range(1, 10)}
+        shards = {self.driver.shards.shard_of(keys.shard_slot(["INT"], [id])): id for id in range(1, 10)}
         self.one, self.two, *_ = shards.values()
         self.query("CREATE TABLE parents (id INT PRIMARY KEY)")
         self.query("CREATE TABLE children (id INT PRIMARY KEY REFERENCES parents DEFERRABLE INITIALLY DEFERRED)")

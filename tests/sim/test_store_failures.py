@@ -70,7 +70,7 @@ def revert_store(simulation: Simulation) -> tuple[Driver, Driver, int]:
     follower = next(each for each in simulation.cluster.drivers() if each is not leader)
     stores = simulation.cluster.nodes[follower.node].stores
     before = stores.live["s1"]._main.db.serialize("main")
-    account = next(account for account in range(ACCOUNTS) if shard_of(account, follower.shards) == 1)
+    account = next(account for account in range(ACCOUNTS) if shard_of(account, follower.shards.initial) == 1)
     simulation._until_committed([("add", [account, 7])])
     simulation.cluster.run(3 * SECOND)
     stores._after_reopen["s1"] = before

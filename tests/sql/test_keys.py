@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from nodes.sql import keys
 from nodes.sql.schema import BIGINT, BOOLEAN, BYTEA, DOUBLE, INT, SHARD_SLOTS, TEXT, TIMESTAMPTZ, UUID
+from nodes.sql.shard_map import ShardMap
 
 INTEGERS = st.integers(-(2**63), 2**63 - 1)
 TEXTS = st.text(st.characters(blacklist_categories=["Cs"], blacklist_characters="\0"))
@@ -75,7 +76,7 @@ def test_bytes_sort_before_their_extensions():
 
 def test_every_slot_has_one_shard_and_every_shard_has_slots():
     for shards in (1, 2, 3, 6, 1024):
-        owners = [keys.shard_of_slot(slot, shards) for slot in range(SHARD_SLOTS)]
+        owners = [ShardMap(shards).shard_of(slot) for slot in range(SHARD_SLOTS)]
         assert owners == sorted(owners)
         assert set(owners) == set(range(1, shards + 1))
 

@@ -10,6 +10,7 @@ from nodes.sql import keys
 from nodes.sql.binding import MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, Binder
 from nodes.sql.prepare import PlanCache
 from nodes.sql.schema import SKIP_LOCKED, RowLocks
+from nodes.sql.shard_map import ShardMap
 from tests.support.embedded_postgres import Schema
 from txstore.errors import ExpectationFailed
 
@@ -36,7 +37,7 @@ def key(*values):
 
 
 def shard(account):
-    return keys.shard_of_slot(keys.shard_slot(["INT"], [account]), 3)
+    return ShardMap(3).shard_of(keys.shard_slot(["INT"], [account]))
 
 
 def test_a_full_key_locks_the_key_on_its_shard(ledger):
@@ -172,9 +173,9 @@ def test_an_insert_routes_each_row_to_its_shard_and_returns_rows_in_order(ledger
 
 
 def test_a_statement_on_one_shard_checks_its_row_count_there(ledger, store):
-    one = Binder(ledger.plan("DELETE FROM ledger WHERE account = 1 AND number = 1")).bind(0, [], 3, 1)
+    one = Binder(ledger.plan("DELETE FROM ledger WHERE account = 1 AND number = 1")).bind(0, [], ShardMap(3), 1)
     assert (one.expect_rows, [part.expect_rows for part in one.fragments.values()]) == (1, [1])
-    many = Binder(ledger.plan("DELETE FROM ledger")).bind(0, [], 3, 1)
+    many = Binder(ledger.plan("DELETE FROM ledger")).bind(0, [], ShardMap(3), 1)
     assert (many.expect_rows, [part.expect_rows for part in many.fragments.values()]) == (1, [-1, -1, -1])
     store.execute(LEDGER)
     for sql in ("DELETE FROM ledger", "DELETE FROM ledger USING ledger AS other"):

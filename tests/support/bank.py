@@ -9,7 +9,8 @@ from __future__ import annotations
 from random import Random
 
 from monitoring.selfcheck.bank import Transfer, tables
-from nodes.sql.keys import shard_of_slot, shard_slot
+from nodes.sql.keys import shard_slot
+from nodes.sql.shard_map import ShardMap
 from txstore.client import Cluster
 from txstore.protocol.requests import Request, Statement
 
@@ -28,7 +29,7 @@ READ_COUNTERS = "SELECT id, value FROM counters"
 
 def shard(types: tuple[str, ...], key: int, shards: int) -> int:
     """Returns the number of the user shard that holds this primary key."""
-    return shard_of_slot(shard_slot(types, (key,)), shards)
+    return ShardMap(shards).shard_of(shard_slot(types, (key,)))
 
 
 def account_shard(account: int, shards: int) -> int:

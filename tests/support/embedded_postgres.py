@@ -21,6 +21,7 @@ from nodes.sql.binding import Binder
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
 from nodes.sql.plan import BoundStatement, Plan
 from nodes.sql.schema import SYSTEM_TABLE, CreateTable, Ddl, TableDef
+from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import NUMBERED, style_of
 from nodes.storage.sqlite.engine import SqliteEngine
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, Params
@@ -58,7 +59,7 @@ class Schema:
 
     def __init__(self, *ddl: str, shards: int = 1) -> None:
         start()
-        self.shards = shards
+        self.shards = ShardMap(shards)
         self.changes: list[Ddl] = []
         self.engine = SqliteEngine(None)
         _define(self.engine, [CreateTable(SYSTEM_TABLE)], 0)

@@ -43,7 +43,7 @@ COMMIT, PREPARE, KEEP_OPEN, CONFIRM = 1, 2, 3, 4
 RELEASE, AWAIT = 1, 2
 
 # `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
-NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND, DEADLOCK = range(1, 11)
+NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND, DEADLOCK, RETIRED = range(1, 12)
 
 
 class Execute(msgspec.Struct, array_like=True, tag=1):

@@ -1,7 +1,6 @@
 """Gives this node's view of the catalog, from its replica of `s0`.
 
 The catalog version is that of the newest DDL. A shard refuses a statement that was planned for another table version.
-*Left out*: the slot map, which is fixed when the cluster is bootstrapped, and learners of `s0`.
 """
 
 from __future__ import annotations

@@ -7,7 +7,18 @@ from collections.abc import Callable, Sequence
 
 from nodes.core.host import GATEWAY
 from nodes.core.txn.entries import FENCED
-from nodes.core.txn.messages import BUSY, DEADLOCK, ENDED, FAILED, STALE, TIMED_OUT, TXN_TOO_OLD, WOUNDED, Refused
+from nodes.core.txn.messages import (
+    BUSY,
+    DEADLOCK,
+    ENDED,
+    FAILED,
+    RETIRED,
+    STALE,
+    TIMED_OUT,
+    TXN_TOO_OLD,
+    WOUNDED,
+    Refused,
+)
 from nodes.sql import keys
 from nodes.sql.gather import indexes
 from nodes.sql.schema import IndexDef, TableDef
@@ -22,7 +33,7 @@ from txstore.errors import (
     truncate_message,
 )
 from txstore.protocol import ids
-from txstore.protocol.requests import Value
+from txstore.protocol.requests import RETRY_NOW, Value
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 TableOf = Callable[[int], TableDef | None]
@@ -32,7 +43,7 @@ MAX_CHARACTERS = 40  # a message quotes at most this much of a value
 # Maps the cause in a Refused to its name in the counters. FAILED is counted under the code of its error.
 CAUSES = {
     WOUNDED: "wounded", TIMED_OUT: LOCK_TIMED_OUT, STALE: "table_changed",
-    ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late", DEADLOCK: "deadlock",
+    ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late", DEADLOCK: "deadlock", RETIRED: "split",
 }  # fmt: skip
 UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # the gateway's causes
 _PLAN_AGAIN = "try again, which plans it afresh"
@@ -61,6 +72,9 @@ def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
         if is_fenced(refusal):
             return TransactionAborted(f"the transaction was aborted for good: {reason}")
         return TransactionAborted(f"the transaction was aborted: {reason}; it can be tried again", retryable=True)
+    if cause == RETIRED:
+        message = f"{refusal.shard} has split; it did not happen: try again, which takes the new route"
+        return TransactionAborted(message, sqlstate="40001", retryable=True, detail={RETRY_NOW: True})
     if cause == BUSY:
         info = refusal.error or Unavailable("too many transactions are under way").info
         message = f"{refusal.shard} takes nothing new: {info.message}; it did not happen"
@@ -153,7 +167,7 @@ def _short(text: str) -> str:
 
 
 class StalePlan(Exception):
-    """A shard has another version of a table than the plan. `version` is the shard's catalog version."""
+    """A shard has another version of a table than the plan, or has split. `version` is its catalog version, or 0."""
 
     def __init__(self, version: int) -> None:
         self.version = version

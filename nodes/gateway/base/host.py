@@ -15,15 +15,16 @@ from nodes.environment import Environment
 from nodes.recorders.activity import RequestCounters
 from nodes.recorders.trace import TraceRecorder
 from nodes.sql.schema import Fragment
+from nodes.sql.shard_map import ShardMap
 
 
 class GatewayHost(Protocol):
-    """`now` counts ticks, `boot` the node's starts, `shards` user shards, and `coordinators` coordinator groups."""
+    """`now` counts ticks, `boot` the node's starts, and `coordinators` coordinator groups. `shards` may be outdated."""
 
     node: int
     boot: int
     now: int
-    shards: int
+    shards: ShardMap
     coordinators: int
     cluster_id: bytes
     rng: random.Random
@@ -58,6 +59,9 @@ class GatewayHost(Protocol):
         """Explains why the group might not answer, for an error message."""
 
     def on_leader_hint(self, group: str, refused_by: int, leader: int) -> None: ...
+
+    def on_retired(self, shard: str) -> None:
+        """Updates `shards` after a shard has answered that it has split."""
 
     def clock_ms(self) -> int:
         """Returns this node's wall-clock time."""

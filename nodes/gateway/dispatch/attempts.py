@@ -17,7 +17,17 @@ from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Unknown, Unreachable
 from nodes.core.txn.gateway.session import TxnSession
-from nodes.core.txn.messages import NOT_LEADER, TXN_TOO_OLD, Decided, Finished, LeaderRedirect, Refused, Voted, Wound
+from nodes.core.txn.messages import (
+    NOT_LEADER,
+    RETIRED,
+    TXN_TOO_OLD,
+    Decided,
+    Finished,
+    LeaderRedirect,
+    Refused,
+    Voted,
+    Wound,
+)
 from nodes.core.txn.priorities import TIMESTAMP_AFTER_TICKS, has_timestamp, timestamp_priority
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.errors import UNANSWERED, cause_of, error_of
@@ -139,6 +149,8 @@ class AttemptRegistry:
             if message.cause == NOT_LEADER:
                 self._host.on_leader_hint(message.shard, sender, message.leader)
             self.observe(message.seen_ts)
+            if message.cause == RETIRED:
+                self._host.on_retired(message.shard)
         elif kind is LeaderRedirect:
             self._host.on_leader_hint(message.group, sender, message.leader)
         attempt = self.running.get(message.txn)

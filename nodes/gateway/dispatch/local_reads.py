@@ -60,8 +60,7 @@ class LocalReads:
     def _request(self) -> None:
         host, ts = self._host, self._queued_ts
         self._queued_ts = 0
-        names = [f"s{number}" for number in range(1, host.shards + 1)]
-        shards = [shard for shard in names if host.applied_slot(shard) >= 0]
+        shards = [shard for shard in host.shards.names if host.applied_slot(shard) >= 0]
         for shard in shards if len(shards) <= MAX_SHARDS else ():
             if host.to_leader(shard, ReadIndexRequest(host.node, ts, host.epoch_of(shard))):
                 self._requested[shard] = ts

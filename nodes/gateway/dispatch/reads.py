@@ -20,6 +20,7 @@ from nodes.core.txn.messages import (
     BUSY,
     FAILED,
     NOT_LEADER,
+    RETIRED,
     STALE,
     CancelRead,
     ClosedTimestampResponse,
@@ -135,7 +136,7 @@ class LeaderRead:
             if self._is_latest:  # otherwise this is a duplicate
                 self._is_latest = False
                 self._host.timestamp(self._on_timestamp)
-        elif message.cause == STALE:
+        elif message.cause in (STALE, RETIRED):
             self._end(None, message.version)
         elif message.cause == FAILED and message.error is not None:
             self._end(StoreError.of(message.error))
@@ -383,6 +384,8 @@ class ReadRouter:
     def _on_refused(self, sender: int, message: SnapshotRefused) -> None:
         if message.cause == NOT_LEADER:
             self._host.on_leader_hint(message.shard, sender, message.leader)
+        elif message.cause == RETIRED:
+            self._host.on_retired(message.shard)
         read = self.running.get(message.request_id)
         if read is not None:
             read.on_refused(message)

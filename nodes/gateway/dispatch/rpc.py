@@ -497,7 +497,7 @@ class RpcClient:
                 stop()
                 callback()
 
-        shards = [f"s{number}" for number in range(1, self._host.shards + 1)]
+        shards = self._host.shards.names
         rpcs.extend([self._start(WatchRpc, (shard, table, ts), deadline, on_done) for shard in shards])
         return stop
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
 from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepResponse
 from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.private_catalog import PrivateCatalog
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
@@ -66,6 +67,18 @@ class _Restart(Exception):
 
 class SearchAbandoned(Exception):
     """Under READ COMMITTED, a statement must release its locks and search for its rows in the next way."""
+
+
+async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
+    """Runs work that no statement's new plan would repeat, and again if a shard has split. Each run must route by the
+    node's current map, and leave nothing behind if it raises StalePlan."""
+    while True:
+        shards = host.shards
+        try:
+            return await work()
+        except StalePlan:
+            if host.shards == shards:
+                raise
 
 
 class ShardAccess(Protocol):

@@ -21,6 +21,7 @@ from nodes.gateway.execution.access import (
     SearchAbandoned,
     ShardAccess,
     SnapshotAccess,
+    across_splits,
 )
 from nodes.gateway.execution.code import CodeExecutor
 from nodes.gateway.execution.effects import (
@@ -171,7 +172,7 @@ class Executor:
             return await access.with_verified_errors(self._fire_triggers(access, True), self._deadline)
 
         try:
-            return await access.as_statement(fire, self._deadline)
+            return await across_splits(self._gateway.host, partial(access.as_statement, fire, self._deadline))
         except StalePlan:
             raise table_changed() from None
 
@@ -289,8 +290,8 @@ class Executor:
             fired = await self._fire_at_commit(access)
             access.notices, access.fired_effects = fired.notices, fired.effects
         try:
-            checking = access.as_statement(partial(reads.check, access.deferred), self._deadline)
-            await access.with_verified_errors(checking, self._deadline)
+            checking = partial(access.as_statement, partial(reads.check, access.deferred), self._deadline)
+            await access.with_verified_errors(across_splits(self._gateway.host, checking), self._deadline)
         except StalePlan:  # the locks of the statements keep their tables from changing
             raise table_changed() from None
         notifying = await notifying_statements(self._gateway, access, self._deadline)

@@ -250,7 +250,7 @@ class GatherExecutor:
         """Runs a write for one page of rows after the other, so that no process needs memory for all of them."""
         paged_scan, prior_result = self._plan.paged_scan, b""
         table = self._plan.tables[self._plan.scans[paged_scan].table].table
-        pages = TablePages(table, range(self._context.shards + 1), PAGE_ROWS)
+        pages = TablePages(table, (0, *self._context.shards.live), PAGE_ROWS)
         while True:
             try:
                 scans = await self._gather(paged_scan, pages.rows, pages)
@@ -702,7 +702,7 @@ class PageExecutor(GatherExecutor):
 
     @property
     def _rows_per_shard(self) -> int:
-        return self._rows if self._shard else max(1, self._rows // self._context.shards)
+        return self._rows if self._shard else max(1, self._rows // len(self._context.shards.live))
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
         locate = super()._locate(at, found)

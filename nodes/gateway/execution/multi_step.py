@@ -13,7 +13,7 @@ from nodes.core.txn.messages import DEADLOCK, ENDED, FAILED, TXN_TOO_OLD, WOUNDE
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP, AttemptRegistry
-from nodes.gateway.execution.access import NO_OP, LockingAccess
+from nodes.gateway.execution.access import NO_OP, LockingAccess, across_splits
 from nodes.gateway.execution.services import Services
 from nodes.recorders.trace import AttemptRecord
 from txstore.errors import StoreError, Unavailable
@@ -48,7 +48,7 @@ async def attempt_in_steps(
         try:
             await work(access)
             if not session.shards:  # a commit needs a participant
-                await access.run({"s1": [NO_OP]}, deadline)
+                await across_splits(gateway.host, lambda: access.run({gateway.host.shards.names[0]: [NO_OP]}, deadline))
         except StoreError as error:
             return Refused(txn, commit_group, FAILED, error=error.info)
         except StalePlan as stale:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.tasks import Task
-from nodes.gateway.execution.access import NO_OP, LockingAccess, ShardAccess, SnapshotAccess
+from nodes.gateway.execution.access import NO_OP, LockingAccess, ShardAccess, SnapshotAccess, across_splits
 from nodes.gateway.execution.multi_step import TxnBody, run_internal_txn
 from nodes.gateway.execution.sequences import SequenceSource, stored_state
 from nodes.gateway.execution.services import Services
@@ -50,7 +50,6 @@ class SchemaChanger:
         host = gateway.host
         self._gateway, self._statements, self._user, self._deadline = gateway, gateway.statements, user, deadline
         self._reserved_prefix = SYSTEM_PREFIX if all(each.is_internal for each in statements) else RESERVED_PREFIX
-        self._context = ReadContext(0, host.shards)
         until = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
         self.job_id = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
         texts = [each.sql for each in statements]
@@ -72,9 +71,14 @@ class SchemaChanger:
         self._begun: set[int] = set()  # the tables that backfills have begun to write
         self._done: list[TablePass] = []
 
+    @property
+    def _context(self) -> ReadContext:
+        return ReadContext(0, self._gateway.host.shards)
+
     async def plan(self, is_current: bool = False) -> DdlPlan:
         """Reports an error only if this node's catalog is current."""
         change: DdlPlan | None = None
+        self._request.shards = self._gateway.host.shards
         try:
             change = await self._statements.compute(PlanDdl(self._request), self._user, self._deadline)
         except StoreError as error:
@@ -177,9 +181,9 @@ class SchemaChanger:
                 continue
             if backfill.copies and backfill.target.id in self._begun:
                 raise table_changed()
-            self._begun.add(backfill.target.id)
             if not backfill.is_online:
                 await self._lock_entries(change.commit, access)
+            self._begun.add(backfill.target.id)
             await self._backfill(backfill, access)
             self._done.append(backfill)
         return seq_states != self._request.seq_states or converted != self._request.converted
@@ -200,23 +204,30 @@ class SchemaChanger:
                 raise table_changed()
             backfill = replace(backfill, is_online=False)
         seq_states = [self._request.seq_states.get(each.name, initial(each)) for each in backfill.sequences]
-        pages = TablePages(backfill.source, range(1, self._context.shards + 1), PAGE_ROWS)
+        pages = TablePages(backfill.source, self._context.shards.live, PAGE_ROWS)
         while pages.after:
-            source = SnapshotAccess(self._gateway.reads, self._user) if backfill.is_online else access
-            row_filter = RowFilter(limit=pages.rows, after=pages.after)
-            read_plan = reads.find(self._context, IndexedTable(backfill.source), row_filter)
             try:
-                (page,) = await self._reads(source).fetch([read_plan])
-                seq_states = (
-                    await self._backfill_page(backfill, page, seq_states, access) if page.packed else seq_states
-                )
-                pages.advance(page)
-                self.rows_read += sum([batch.found for batch in page.batches])
+                next_page = partial(self._next_page, backfill, pages, seq_states, access)
+                seq_states = await across_splits(self._gateway.host, next_page)
             except TooLarge as error:
                 pages.shrink(error)
         self._request.seq_states |= {
             each.name: value for each, value in zip(backfill.sequences, seq_states, strict=True)
         }
+
+    async def _next_page(
+        self, backfill: TablePass, pages: TablePages, seq_states: list[SequenceState], access: LockingAccess
+    ) -> list[SequenceState]:
+        self._request.shards = self._gateway.host.shards
+        pages.follow_splits(self._request.shards)
+        source = SnapshotAccess(self._gateway.reads, self._user) if backfill.is_online else access
+        row_filter = RowFilter(limit=pages.rows, after=pages.after)
+        read_plan = reads.find(self._context, IndexedTable(backfill.source), row_filter)
+        (page,) = await self._reads(source).fetch([read_plan])
+        seq_states = await self._backfill_page(backfill, page, seq_states, access) if page.packed else seq_states
+        pages.advance(page)
+        self.rows_read += sum([batch.found for batch in page.batches])
+        return seq_states
 
     async def _backfill_page(
         self, backfill: TablePass, page: Fetched, seq_states: list[SequenceState], access: LockingAccess
@@ -308,10 +319,10 @@ async def wait_for_catalog(gateway: Services, deadline: int) -> None:
 
 
 async def _drop_staged(gateway: Services, job_id: str) -> None:
-    request = DdlRequest([], gateway.host.shards, 0, job_id)
     deadline = gateway.host.now + CLEAN_UP_TICKS
     while True:
         await gateway.statements.refresh_catalog(deadline)
+        request = DdlRequest([], gateway.host.shards, 0, job_id)
         change: DdlPlan = await gateway.statements.compute(PlanDdl(request), 0, deadline)
         with suppress(StalePlan):
             await run_internal_txn(gateway, 0, deadline, partial(_apply_ddl, change.commit, deadline))

@@ -52,9 +52,7 @@ class SequenceAllocator:
 
     def source_for(self, access: ShardAccess) -> SequenceSource:
         return (
-            TxnSequences(self, access, self._host.shards)
-            if isinstance(access, LockingAccess) and access.sequences
-            else self
+            TxnSequences(self, access, self._host) if isinstance(access, LockingAccess) and access.sequences else self
         )
 
     @contextmanager
@@ -154,6 +152,7 @@ class SequenceAllocator:
         while host.now < deadline:
             if not attempts.has_recent_timestamp():
                 await attempts.fetch_timestamp(deadline)
+            shard = sequences.shard_of(sequence, host.shards)  # it may have split
             txn, ended = attempts.new_txn_id(shard, 0), Future[Any]()
             inherited_priorities = (inherited for ids, inherited in self._inherited if sequence.id in ids)
             priority = min([priorities.provisional_priority(txn), *inherited_priorities])
@@ -187,15 +186,15 @@ class TxnSequences:
     states stay in memory until the commit, so that undoing a statement gives no value out twice. As in PostgreSQL,
     undoing an ALTER also returns to the state before it."""
 
-    def __init__(self, shared: SequenceAllocator, access: LockingAccess, shards: int) -> None:
-        self._shared, self._access, self._shards = shared, access, shards
+    def __init__(self, shared: SequenceAllocator, access: LockingAccess, host: GatewayHost) -> None:
+        self._shared, self._access, self._host = shared, access, host
 
     async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
         if sequence.id not in self._access.sequences:
             return await self._shared.take(sequence, count, deadline, lock_timeout_ms)
         state = self._state_of(sequence)
         if state is None:
-            shard = sequences.shard_of(sequence, self._shards)
+            shard = sequences.shard_of(sequence, self._host.shards)
             fragments = sequences.fragments_of(sequence, sequences.update_to_advance(sequence, 0))
             rows = await self._access.run({shard: fragments}, deadline)
             state = sequences.from_row(sequence, decoded(rows[shard])[1].rows[0])
@@ -225,7 +224,7 @@ class TxnSequences:
         for id in self._access.sequences:
             if (sequence := table_of(id)) is not None and (state := self._state_of(sequence)) is not None:
                 fragments = sequences.fragments_of(sequence, sequences.update_to_set(sequence, state, False))
-                parts.setdefault(sequences.shard_of(sequence, self._shards), []).extend(fragments)
+                parts.setdefault(sequences.shard_of(sequence, self._host.shards), []).extend(fragments)
         return parts
 
 

@@ -21,6 +21,7 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
 from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, ShardRows, TableDef
+from nodes.sql.shard_map import ShardMap
 from txstore.errors import SnapshotTooOld, TooLarge
 
 CHECKED_BYTES = 32 << 10  # of keys, in one round
@@ -88,6 +89,11 @@ class TablePages:
         self._remaining = self.remaining_after(page)
         self.rows, self.is_first_try = min(2 * self.rows, self._max_rows), False
 
+    def follow_splits(self, shards: ShardMap) -> None:
+        """Lets the children of each shard that has split continue after its last key."""
+        remaining = self._remaining.items()
+        self._remaining = {f"s{each}": key for name, key in remaining for each in shards.live_within(int(name[1:]))}
+
     def shrink(self, error: TooLarge) -> None:
         """Raises the error if a smaller page cannot help."""
         if (self.rows == 1 and not self.is_first_try) or error.info.sqlstate not in (TooLarge.sqlstate, OUT_OF_MEMORY):
@@ -141,7 +147,7 @@ class ShardReads:
                 if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
                     self.touched[each.tables[0][0], shard] = each
         if self._unvalidated:
-            shard = next((shard for shard in parts if shard != "s0"), "s1")
+            shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.shards.names[0]
             check = plan_check(self._unvalidated, self.absent)
             parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
             found = {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
@@ -219,7 +225,7 @@ class ShardReads:
 
     async def check(self, checks: Sequence[ConstraintCheck]) -> None:
         """Raises ConstraintViolation unless all checks hold."""
-        pending = list(checks)
+        pending = [self._routed(each) for each in checks]
         while pending:
             steps, size = [], 0
             while pending and size < CHECKED_BYTES:
@@ -229,6 +235,11 @@ class ShardReads:
                 pending.append(msgspec.structs.replace(check, found=fetched.packed))
                 if check.is_exclusion:
                     await self._check_exclusion(pending.pop())
+
+    def _routed(self, check: ConstraintCheck) -> ConstraintCheck:
+        """A shard may have split since the check was deferred."""
+        context = msgspec.structs.replace(check.context, shards=self.statements.shards)
+        return msgspec.structs.replace(check, context=context)
 
     async def _check_exclusion(self, check: ConstraintCheck) -> None:
         catalog = self.access.catalog if isinstance(self.access, LockingAccess) else None
@@ -241,7 +252,7 @@ class ShardReads:
         is_large = sum([len(each.keys) for each in checks]) > ONE_ROUND_BYTES
         if is_large or any(each.reason != NEW_CHILDREN for each in checks):
             return False
-        steps = [step for step in [await self.compute(each) for each in checks] if step is not None]
+        steps = [step for step in [await self.compute(self._routed(each)) for each in checks] if step is not None]
         if any(plan.index is not None or not all(map(may_run_inline, plan.parts.values())) for _, plan in steps):
             return False
         for (check, _), fetched in zip(steps, await self.fetch([plan for _, plan in steps]), strict=True):
@@ -255,7 +266,7 @@ class TableScan:
 
     def __init__(self, reads: ShardReads, read: PlanRead, max_rows: int) -> None:
         self._reads, self._read = reads, read
-        self._pages = TablePages(read.stored.table, range(read.context.shards + 1), max_rows)
+        self._pages = TablePages(read.stored.table, (0, *read.context.shards.live), max_rows)
         self._pages.rows = min(max_rows, FIRST_SCAN_ROWS)
 
     @property
@@ -266,7 +277,11 @@ class TableScan:
         pages = self._pages
         while True:
             stored = self._read.stored if pages.is_first_try else IndexedTable(self._read.stored.table)
-            read = msgspec.structs.replace(self._read, stored=stored, limit=pages.rows, after=pages.after)
+            context = msgspec.structs.replace(self._read.context, shards=self._reads.statements.shards)
+            pages.follow_splits(context.shards)
+            read = msgspec.structs.replace(
+                self._read, context=context, stored=stored, limit=pages.rows, after=pages.after
+            )
             try:
                 plan: ReadPlan = await self._reads.compute(read)
                 (page,) = await self._reads.fetch([plan])

@@ -34,6 +34,7 @@ from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import Fragment, ShardRows
+from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
@@ -151,6 +152,10 @@ class StatementProcessor:
             except Exception as error:  # a statement that triggers a bug must not crash the node
                 raise internal_error(error) from error
         return await self._in_worker(work, user, deadline)
+
+    @property
+    def shards(self) -> ShardMap:
+        return self._host.shards
 
     def clock_us(self) -> int:
         return self._host.env.clock_us()

@@ -123,7 +123,7 @@ class TableCache:
         assert isinstance(snapshot, SnapshotAccess), "copies know nothing of locks and uncommitted writes"
         for _ in range(MAX_ROUNDS):
             since, fragments = [each.ts for each in copies], [_changes_of(each) for each in copies]
-            parts = {f"s{shard + 1}": fragments for shard in range(self._host.shards)}
+            parts = dict.fromkeys(self._host.shards.names, fragments)
             changes: Any = await snapshot.run(parts, reads.deadline)
             task = ReadCache([each.table for each in copies], since, snapshot.ts, list(changes.values()), work)
             response: tuple[list[int], GatherResult | None] = await reads.compute(task)

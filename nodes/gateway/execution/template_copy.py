@@ -8,12 +8,11 @@ Rows and index entries are copied as they are stored, so PostgreSQL sees none of
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-
-import msgspec
+from functools import partial
 
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.dispatch.reads import MULTI_ROUND
-from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
+from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, across_splits
 from nodes.gateway.execution.multi_step import TxnBody
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan
@@ -21,9 +20,10 @@ from nodes.sql import sequences
 from nodes.sql.ddl.databases import template_changed
 from nodes.sql.gather import reads
 from nodes.sql.gather.reads import ReadContext, RowFilter
+from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import InsertRows, PlanRead
 from nodes.sql.plan import IndexedTable, Scan
-from nodes.sql.schema import INDEX, SEQUENCE, TableDef
+from nodes.sql.schema import INDEX, SEQUENCE, SequenceState, TableDef
 
 PROBED_TABLES = 50  # in one round
 PAGE_ROWS = 1_000  # on each shard
@@ -40,15 +40,20 @@ class TemplateCopier:
         self._snapshot = SnapshotAccess(gateway.reads, user)
         self._snapshot.mode = MULTI_ROUND
         self._reads = ShardReads(gateway.statements, self._snapshot, user, deadline)
-        self._context = ReadContext(0, gateway.host.shards)
-        self._steps: list[msgspec.Raw] = []
+        self._steps: list[TxnBody] = []
+        self._bytes = 0
+
+    @property
+    def _context(self) -> ReadContext:
+        return ReadContext(0, self._gateway.host.shards)
 
     async def run(self, copies: list[tuple[int, int]]) -> None:
         """`copies` is as in `DdlPlan`."""
         await self._gateway.statements.refresh_catalog(self._reads.deadline)
         pairs = [(self._entry(source), self._entry(target)) for source, target in copies]
         try:
-            filled = await self._with_rows([source for source, _ in pairs if source.kind != INDEX])
+            tables = [source for source, _ in pairs if source.kind != INDEX]
+            filled = await across_splits(self._gateway.host, partial(self._with_rows, tables))
             for source, target in pairs:
                 if (source.depends_on[0] if source.kind == INDEX else source.name) in filled:
                     await (self._sequence(source, target) if source.kind == SEQUENCE else self._rows(source, target))
@@ -75,26 +80,34 @@ class TemplateCopier:
     async def _rows(self, source: TableDef, target: TableDef) -> None:
         scan = TableScan(self._reads, PlanRead(self._context, IndexedTable(source), Scan(0), [], []), PAGE_ROWS)
         while not scan.is_done:
-            page = await scan.next_page()
-            await self._add(await self._reads.compute(InsertRows(self._context, target, page.packed)))
+            page = await across_splits(self._gateway.host, scan.next_page)
+            await self._add(partial(self._insert, target, page.packed), page.size)
+
+    async def _insert(self, target: TableDef, rows: PackedRows, access: LockingAccess) -> None:
+        writes = ShardReads(self._gateway.statements, access, self._reads.user, self._reads.deadline)
+        await writes.write(await writes.compute(InsertRows(self._context, target, rows)))
 
     async def _sequence(self, source: TableDef, target: TableDef) -> None:
         """Its row may be ahead of the values that it has given out."""
         state = await self._gateway.sequences.take(source, 0, self._reads.deadline, 0)
-        fragments = sequences.fragments_of(target, sequences.update_to_set(target, state, only_ahead=False))
-        step = {sequences.shard_of(target, self._context.shards): fragments}
-        await self._add([msgspec.Raw(msgspec.msgpack.encode(step))])
+        await self._add(partial(self._set, target, state), 0)
 
-    async def _add(self, steps: list[msgspec.Raw]) -> None:
+    async def _set(self, target: TableDef, state: SequenceState, access: LockingAccess) -> None:
+        fragments = sequences.fragments_of(target, sequences.update_to_set(target, state, only_ahead=False))
+        await access.run({sequences.shard_of(target, self._context.shards): fragments}, self._reads.deadline)
+
+    async def _add(self, step: TxnBody, size: int) -> None:
         self._gateway.snapshots.hold(self._snapshot.ts)
-        self._steps += steps
-        if len(self._steps) >= TXN_STEPS or sum(map(len, self._steps)) >= TXN_BYTES:
+        self._steps.append(step)
+        self._bytes += size
+        if len(self._steps) >= TXN_STEPS or self._bytes >= TXN_BYTES:
             await self._flush()
 
     async def _flush(self) -> None:
         if self._steps:
-            await self._commit(self._write)
-        self._steps = []
+            await across_splits(self._gateway.host, partial(self._commit, self._write))
+        self._steps, self._bytes = [], 0
 
     async def _write(self, access: LockingAccess) -> None:
-        await ShardReads(self._gateway.statements, access, self._reads.user, self._reads.deadline).write(self._steps)
+        for step in self._steps:
+            await step(access)

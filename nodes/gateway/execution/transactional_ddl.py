@@ -59,7 +59,7 @@ class TransactionalDdl:
 
     def __init__(self, gateway: Services, access: LockingAccess, user: int) -> None:
         self.gateway, self.access, self.user = gateway, access, user
-        self.sequences = TxnSequences(gateway.sequences, access, gateway.host.shards)
+        self.sequences = TxnSequences(gateway.sequences, access, gateway.host)
         self.last_version = self.reserved = 0
         self._used = 0
         self.on_planned: Callable[[list[BoundStatement]], None] = partial(refuse_locks_on_system_tables, user=user)
@@ -136,7 +136,7 @@ class TransactionalDdl:
                 self.sequences.adopt(each)
 
     async def on_user_shards(self, fragment: Fragment, deadline: int) -> None:
-        await self.access.run({f"s{number + 1}": [fragment] for number in range(self.gateway.host.shards)}, deadline)
+        await self.access.run({shard: [fragment] for shard in self.gateway.host.shards.names}, deadline)
 
     async def before_commit(self, deadline: int) -> None:
         """Runs the transaction's last steps."""
@@ -205,7 +205,7 @@ class _TxnSchemaChanger(SchemaChanger):
 
     async def _truncate(self, change: DdlPlan, access: LockingAccess) -> bool:
         """Deletes the rows if they are few. Otherwise the next plan replaces the tables."""
-        shards = [f"s{number + 1}" for number in range(self._context.shards)]
+        shards = self._context.shards.names
         measurements = [truncation.measurement(each) for each in change.truncated]
         answers = await access.run(dict.fromkeys(shards, measurements), self._deadline)
         if not self._locked.issuperset(locks := [each.locks[0] for each in measurements]):

@@ -28,6 +28,7 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import IndexedTable
 from nodes.sql.pushdown.planner import may_exceed_page
 from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKeyDef, TableDef
+from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import types
 from txstore.errors import NotSupported
 
@@ -60,7 +61,7 @@ class TablePass(msgspec.Struct, array_like=True):
 class PassPlanner:
     """`staged` maps the embedded database's ids to the entries that the passes write to."""
 
-    def __init__(self, diff: SchemaDiff, entries: Catalog, staged: dict[str, TableDef], shards: int) -> None:
+    def __init__(self, diff: SchemaDiff, entries: Catalog, staged: dict[str, TableDef], shards: ShardMap) -> None:
         self._diff, self._entries, self._staged, self._shards = diff, entries, staged, shards
         self._valid_keys = [id for id in diff.of_kind(FOREIGN_KEY) if diff.after[id].is_validated]
         self._new_keys = [id for id in self._valid_keys if not diff.old_id(id)]

@@ -48,6 +48,7 @@ from nodes.sql.schema import (
     TableOrigin,
 )
 from nodes.sql.sequences import definition_of
+from nodes.sql.shard_map import ShardMap
 from txstore.errors import BadRequest, NotSupported, TooLarge
 from txstore.protocol.namespaces import marker_name, namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, StatementContext, TimeSettings
@@ -68,11 +69,11 @@ class CatalogCommit(msgspec.Struct, array_like=True):
 
     catalog: list[Fragment]
     broadcast: Fragment | None = None
-    shards: int = 0
+    shards: list[str] = []
 
     @property
     def parts(self) -> dict[str, list[Fragment]]:
-        users = {f"s{shard}": [self.broadcast] for shard in range(1, self.shards + 1) if self.broadcast}
+        users = {shard: [self.broadcast] for shard in self.shards if self.broadcast}
         return {"s0": self.catalog, **users}
 
 
@@ -104,7 +105,7 @@ def commit_of(
     locks = _locks(catalog, change)
     broadcast = Fragment(0, "", [], [(each.id, each.version) for each in existing], locks, writes=True, ddl=change)
     broadcast.point = _is_quick(change, existing)
-    return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards)
+    return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards.names)
 
 
 def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
@@ -172,7 +173,7 @@ class DdlRequest(msgspec.Struct, array_like=True):
     The tables with the ids in `empty_tables` need no pass."""
 
     statements: list[str]
-    shards: int
+    shards: ShardMap
     now_us: int
     job_id: str
     seq_states: dict[str, SequenceState] = {}

@@ -20,6 +20,7 @@ from nodes.sql.gather import indexes, rows
 from nodes.sql.plan import IndexedTable, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
 from nodes.sql.schema import CATALOG_TABLE, NUMERIC, SKIP_LOCKED, WAIT, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, MAX_ROW_BYTES
 from txstore.protocol.requests import Value
@@ -36,10 +37,10 @@ Tuples = list[tuple[Value, ...]]
 
 
 class ReadContext(msgspec.Struct, array_like=True, frozen=True):
-    """Says for which statement rows are read, over how many user shards, and how they are locked."""
+    """Says for which statement rows are read, from which user shards, and how they are locked."""
 
     statement: int
-    shards: int
+    shards: ShardMap
     writes: bool = False
     wait: int = WAIT
     peeks: bool = False  # see `RowLocks`
@@ -91,10 +92,10 @@ class RowFilter:
     last: list[Value] | None = None
     projection: tuple[int, ...] = ()
 
-    def max_bytes(self, shards: int) -> int:
+    def max_bytes(self, shards: ShardMap) -> int:
         """The shards share the room of a page, unless it cannot become smaller."""
         can_shrink = self.limit > 1 if self.after is not None else self.last is not None and not self.projection
-        return MAX_ROW_BYTES // max(shards, 2) if can_shrink else MAX_MESSAGE_BYTES
+        return MAX_ROW_BYTES // max(len(shards.live), 2) if can_shrink else MAX_MESSAGE_BYTES
 
     def keys(self, compared: Sequence[str]) -> Tuples:
         """Returns the possible values of as many leading expressions as have few of them."""
@@ -215,7 +216,7 @@ def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFil
         for key in keys:
             by_shard.setdefault(locator.locate(key, context.shards)[1], []).append(key)
     else:
-        by_shard = dict.fromkeys(range(1, context.shards + 1), keys)
+        by_shard = dict.fromkeys(context.shards.live, keys)
     parts: FragmentsByShard = {}
     for shard, shard_keys in by_shard.items():
         name, locks, step = f"s{shard}", _locks(context, table, locator, shard_keys), MAX_VALUES // max(depth, 1)

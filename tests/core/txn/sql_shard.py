@@ -10,6 +10,7 @@ from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import Plan
 from nodes.sql.schema import CATALOG_TABLE, TABLE, TEXT, Fragment
+from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.core.txn.fakes import ShardReplica, execute
 from tests.storage.bank import commits, stopped_clock
@@ -44,7 +45,7 @@ class SqlShard(ShardReplica):
         if plan.kind == DDL:
             return self.schema.plan_change(sql).commit.parts["s1"][0]
         assert plan.pushdown is not None, f"{sql} is gathered"
-        return Binder(plan).bind(number, [], 1).fragments[1]
+        return Binder(plan).bind(number, [], ShardMap(1)).fragments[1]
 
     def run_sql(self, txn: bytes, *sql: str, finish: int = PREPARE, timeout_ms: int = 10_000) -> None:
         """Runs these statements as one transaction, with locks."""

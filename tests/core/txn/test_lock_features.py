@@ -19,6 +19,7 @@ from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import InsertPlan, SearchPlan
 from nodes.sql.schema import SKIP_LOCKED, TableDef
+from nodes.sql.shard_map import ShardMap
 from tests.core.txn.fakes import GATEWAY_NODE, new_id
 from tests.core.txn.sql_shard import LINES, SqlShard
 from tests.sim.workloads.operations import DDL_TABLES, SCHEMA, OperationMix, statement
@@ -251,7 +252,7 @@ def shape_of(schema: Schema, query: Statement) -> str:
     if _changes_key(pushdown.table, query.sql):
         return "update of a key column"
     types = [pushdown.table.columns[i].type for i in pushdown.table.primary_key]
-    locks = [lock for part in Binder(plan).bind(0, query.params, 3).fragments.values() for lock in part.locks]
+    locks = [lock for part in Binder(plan).bind(0, query.params, ShardMap(3)).fragments.values() for lock in part.locks]
     locked_keys = {lock.key for lock in locks if lock.mode in ("S", "SIX", "X", "NX") and lock.key}
     depth = max((len(keys.decode(types, key)) for key in locked_keys), default=0)
     where = {0: "table", len(types): "key"}.get(depth, "prefix")

@@ -11,7 +11,8 @@ import pytest
 from playwright.sync_api import expect
 
 from nodes.replicas.router import initial_placement
-from nodes.sql.keys import shard_of_slot, shard_slot
+from nodes.sql.keys import shard_slot
+from nodes.sql.shard_map import ShardMap
 from tests.support import browser as browsers
 from tests.support.browser import Window
 from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, running_cluster
@@ -46,7 +47,7 @@ def available_shards() -> list[int]:
 
 
 def row_of(shard: int) -> int:
-    return next(id for id in range(1, 1_000) if shard_of_slot(shard_slot(["BIGINT"], [id]), SHARDS) == shard)
+    return next(id for id in range(1, 1_000) if ShardMap(SHARDS).shard_of(shard_slot(["BIGINT"], [id])) == shard)
 
 
 def in_doubt(client: Cluster) -> TxnSummary | None:

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from nodes.sql.keys import shard_of_slot, shard_slot
+from nodes.sql.keys import shard_slot
+from nodes.sql.shard_map import ShardMap
 from tests.e2e.recovery import strace
 from tests.support.cluster import LONG_ELECTION_TIMEOUT, ROOT, LocalCluster
 from tests.support.mutants import copy_with
@@ -47,7 +48,7 @@ class TracedWrite:
 
 def key_pairs(shards: int) -> tuple[int, int, int]:
     """Returns three keys, of which the last two are on different shards."""
-    shard_by_key = {key: shard_of_slot(shard_slot(("INT",), (key,)), shards) for key in range(1, 100)}
+    shard_by_key = {key: ShardMap(shards).shard_of(shard_slot(("INT",), (key,))) for key in range(1, 100)}
     return 1, 2, next(key for key in shard_by_key if key > 2 and shard_by_key[key] != shard_by_key[2])
 
 

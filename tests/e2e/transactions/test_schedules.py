@@ -15,6 +15,7 @@ import pytest
 
 from nodes.sql import keys
 from nodes.sql.schema import INT
+from nodes.sql.shard_map import ShardMap
 from tests.e2e.transactions.actors import TRIES, ClientSession, RestSession, Session, run_schedule, transcript
 from tests.e2e.transactions.schedules import (
     FINAL,
@@ -64,7 +65,7 @@ def spread_keys(used: int, shards: int) -> dict[str, int]:
     for key in count(1):
         if len(found) == len(KEYS):
             break
-        if keys.shard_of_slot(keys.shard_slot([INT], [key]), shards) == 1 + len(found) % used:
+        if ShardMap(shards).shard_of(keys.shard_slot([INT], [key])) == 1 + len(found) % used:
             found[f"{{{len(found) + 1}}}"] = key
     return found
 

@@ -12,6 +12,7 @@ from typing import Any
 from nodes.sql.binding import Binder
 from nodes.sql.plan import BoundStatement
 from nodes.sql.schema import Fragment, Image, ShardRows
+from nodes.sql.shard_map import ShardMap
 from nodes.storage.merge import merge
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim.env.stores import stopped_clock
@@ -27,7 +28,7 @@ _ROW_LOCKS = re.compile(" FOR (UPDATE|SHARE)$")  # a serial execution needs no r
 
 class SerialStore:
     def __init__(self, shards: int) -> None:
-        self.shards = shards
+        self.shards = ShardMap(shards)
         self.engines = {shard: SqliteEngine(None, clock=stopped_clock) for shard in range(1, shards + 1)}
         self.schema = Schema(shards=shards)
         self.plans: dict[str, Binder] = {}

@@ -22,6 +22,7 @@ from nodes.core.engine import Store
 from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.split import ChildEngine
 from nodes.storage.sqlite.store import SqliteStore
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
@@ -71,6 +72,9 @@ class SimStores:
 
     def incoming(self, group: str) -> SimIncoming:
         return SimIncoming(self, group)
+
+    def child(self, parent: str, group: str, slots: range) -> SimChild:
+        return SimChild(self, group, slots)
 
     def install(self, group: str, content: bytes) -> Store:
         self._durable_now(group, content)
@@ -264,3 +268,28 @@ class SimIncoming:
 
     def discard(self) -> None:
         self._content.clear()
+
+
+class SimChild:
+    """Implements `ChildStore` of nodes/core/engine.py."""
+
+    def __init__(self, stores: SimStores, group: str, slots: range) -> None:
+        self.path, self.slots = "", slots
+        self._stores, self._group = stores, group
+        self._engine = ChildEngine(None, slots)
+
+    def open(self, content: bytes) -> ChildEngine:
+        self._engine._main.db.deserialize("main", content)
+        self._engine._load()
+        return self._engine
+
+    def seal(self) -> None:
+        if not self._stores.has_space():
+            raise OSError("no space is left")
+        self._engine.rebase()
+
+    def install(self) -> Store:
+        return self._stores.install(self._group, self._engine._main.db.serialize("main"))
+
+    def discard(self) -> None:
+        self._engine.close()

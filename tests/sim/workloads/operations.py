@@ -14,6 +14,7 @@ from typing import Any
 from msgspec import Raw, msgpack
 
 from nodes.sql import keys
+from nodes.sql.shard_map import ShardMap
 from txstore.errors import StoreError
 from txstore.protocol.requests import Reply, Request, Result, Statement
 
@@ -298,7 +299,7 @@ REPLAYS: dict[str, Any] = {
 
 
 def shard_of(key: int, shards: int) -> int:
-    return keys.shard_of_slot(keys.shard_slot(["BIGINT"], [key]), shards)
+    return ShardMap(shards).shard_of(keys.shard_slot(["BIGINT"], [key]))
 
 
 class OperationMix:

@@ -25,6 +25,7 @@ from nodes.core.txn.messages import (
     KEEP_OPEN,
     NOT_LEADER,
     RELEASE,
+    RETIRED,
     Deadlock,
     Execute,
     GiveWay,
@@ -137,6 +138,9 @@ class TxnSession:
             return
         progress.incarnation, progress.holder, progress.response = message.incarnation, sender, message
         self._sender.trace_event(trace_events.STEP_DONE, self.txn, message.shard, message.step)
+        self._on_answered()
+
+    def _on_answered(self) -> None:
         responses = [self.shards[shard].response for shard in self._step_shards]
         if self.state == RUNNING and all(response is not None for response in responses):
             self._end_step([response for response in responses if response is not None])
@@ -145,6 +149,8 @@ class TxnSession:
         self.state = OPEN
         callback, self._callback = self._callback, None
         assert callback is not None, "a running step must have a callback"
+        for retired in [response.shard for response in responses if not response.incarnation]:
+            del self.shards[retired], self.statement_shards[retired]
         failed = [response for response in responses if response.error is not None or response.version >= 0]
         callback(
             {} if failed else {response.shard: response.rows for response in responses}, failed[0] if failed else None
@@ -155,7 +161,10 @@ class TxnSession:
         if self.state == DONE or progress is None:
             return
         self._sender.trace_event(trace_events.REFUSED, self.txn, message.shard, (message.cause, message.winner))
-        if message.cause != NOT_LEADER:
+        if message.cause == RETIRED and not progress.incarnation:  # it has nothing there, so only the step fails
+            progress.response = StepResponse(self.txn, message.shard, progress.step, 0, [], version=0)
+            self._on_answered()
+        elif message.cause != NOT_LEADER:
             self._abort(message)
         elif progress.incarnation and sender not in (progress.holder, progress.sent_to):
             return  # the refusal comes from an earlier leader

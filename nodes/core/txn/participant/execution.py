@@ -40,6 +40,7 @@ from nodes.core.txn.messages import (
     PREPARE,
     RELEASE,
     RESTART,
+    RETIRED,
     STALE,
     TIMED_OUT,
     TXN_TOO_OLD,
@@ -135,6 +136,9 @@ class Participant:
             expired = message.finish == COMMIT and self.state.is_expired(message.txn)
             refusal = Refused(message.txn, self.host.group, TXN_TOO_OLD, seen_ts=seen_ts, expired=expired)
             self.send(message.gateway, refusal)
+            return
+        if self.state.split is not None:  # every duplicate will meet this too, so it is final without an entry
+            self.send(message.gateway, Refused(message.txn, self.host.group, RETIRED))
             return
         self.host.trace_event(trace_events.ARRIVED, message.txn, message.gateway)
         is_busy = len(self.active) >= MAX_ACTIVE or self.host.refusal is not None
@@ -399,6 +403,10 @@ class Participant:
         refusal = Refused(active.txn, self.host.group, cause, winner=winner, table=table, key=key, waited_ms=waited_ms)
         if cause == TIMED_OUT and active.state == EVALUATING:
             refusal = Refused(active.txn, self.host.group, FAILED, error=limits.STATEMENT_TIMEOUT)
+        self.abort(active, refusal)
+
+    def abort(self, active: ActiveTxn, refusal: Refused) -> None:
+        """Ends a transaction whose state is ABORTABLE."""
         if active.finish == COMMIT:
             self._log_abort(active, refusal)
             self.release(active.txn)

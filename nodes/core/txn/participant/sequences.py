@@ -49,6 +49,7 @@ class SequenceServer:
 
     def __init__(self, participant: Participant, host: Host) -> None:
         self.reservations: dict[int, SequenceReservation] = {}
+        self.is_suspended = False
         self._participant = participant
         self._host = host
         self._requests: list[SequenceRequest] = []
@@ -58,6 +59,11 @@ class SequenceServer:
     def waiting(self) -> list[SequenceRequest | Execute]:
         return [*self._requests, *self._delayed]
 
+    def suspend(self) -> None:
+        """Skips the reserved values, like a new leader, and leaves all draws to the gateways' own transactions."""
+        self.is_suspended = True
+        self.reservations.clear()
+
     def on_request(self, request: SequenceRequest) -> None:
         """Answers a request for which the leadership is confirmed, or keeps it for `resume`."""
         self._participant.max_seen_ts = max(self._participant.max_seen_ts, request.ts)
@@ -65,7 +71,8 @@ class SequenceServer:
             self._host.send(request.gateway, GATEWAY, response)
             return
         sequence = self._participant.state.engine.table(request.sequence)
-        if sequence is None or sequence.version != request.version:
+        is_closed = self.is_suspended or self._participant.state.split is not None
+        if is_closed or sequence is None or sequence.version != request.version:
             self._respond(request, None)
         elif sequence.id in self.reservations:
             self._draw(self.reservations[sequence.id], request)

@@ -28,6 +28,7 @@ from nodes.core.txn.messages import (
     BUSY,
     FAILED,
     NOT_LEADER,
+    RETIRED,
     STALE,
     TIMED_OUT,
     CatalogVersionRequest,
@@ -84,7 +85,16 @@ class LeaderReads:
         self.waiting: dict[tuple[int, int], WaitingRead] = {}
         self._confirmed_ts = 0  # no later leader existed when this timestamp had been drawn
 
+    @property
+    def _last_ts(self) -> int:
+        """Returns the timestamp above which the children of a retired shard may have commits."""
+        split = self.participant.state.split
+        return NO_TIMESTAMP if split is None else split.ts
+
     def on_read(self, message: SnapshotRead) -> None:
+        if (message.ts or NO_TIMESTAMP) > self._last_ts:
+            self.reader.refuse(message, RETIRED)
+            return
         deadline = self.host.now + max(1, message.timeout_ms // TICK_MS)
         required = [((lock.table, lock.key), MODES[lock.mode]) for f in message.fragments for lock in f.locks]
         self._enqueue(
@@ -116,7 +126,7 @@ class LeaderReads:
 
     def on_read_index_request(self, message: ReadIndexRequest) -> None:
         """Reports the applied slot and the locks in flight, both as they are now, once the leadership is confirmed."""
-        state, ts = self.participant.state, message.ts
+        state, ts = self.participant.state, min(message.ts, self._last_ts)
         self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
         response = ReadIndexResponse(self.host.group, ts, state.applied, state.epoch, self._write_locks_below(ts))
 
@@ -149,7 +159,7 @@ class LeaderReads:
         def closed(ts: int, slot: int) -> None:
             self.host.send(message.gateway, GATEWAY, ClosedTimestampResponse(self.host.group, ts, slot))
 
-        self.close(message.ts, closed)
+        self.close(min(message.ts, self._last_ts), closed)
 
     def close(self, ts: int, callback: Callable[[int, int], None]) -> None:
         """Closes a timestamp up to the oracle value `ts`, and calls `callback(timestamp, slot)` after a new quorum

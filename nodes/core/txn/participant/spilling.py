@@ -62,6 +62,11 @@ class Spiller:
                 self._locks.rebuild(txn, HIGHEST_PRIORITY, [((table, b""), X) for table in sorted(spilled.tables)])
                 self.abandon(txn)
 
+    @property
+    def txns(self) -> list[bytes]:
+        """Returns the transactions whose spills it is writing or undoing."""
+        return list(self._jobs)
+
     def is_busy_with(self, txn: bytes) -> bool:
         return txn in self._jobs
 

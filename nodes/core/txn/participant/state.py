@@ -14,15 +14,16 @@ While the store is blocked (`StoreBlocked`), applied entries stay in memory and 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 import msgspec
 
 from nodes.core.engine import Engine, Evaluation, SpillInfo, StoreBlocked, Watermarks
 from nodes.core.entry import Entry
 from nodes.core.locks import CONFLICT, IX, Resource, S, X
-from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, decode_members
+from nodes.core.membership import CONFIG_CHANGE_PREFIX, Configuration, Split, decode_members
 from nodes.core.txn.entries import (
     AbortTxn,
     AdvanceWatermarks,
@@ -66,6 +67,8 @@ class ShardState:
         self.spilled = engine.spilled()
         self.applied, self.epoch, self.watermarks = engine.applied, engine.epoch, engine.watermarks
         self.watches = Watches(self.watermarks.largest_ts)
+        self.split: Split | None = None if engine.configuration is None else engine.configuration.members.split
+        self.on_flush: Callable[[Flush], None] | None = None
         self._needs_gc = True
         self._write_buffer = WriteBuffer()
         self._bytes = 0  # the size of the entries since the last flush
@@ -86,6 +89,7 @@ class ShardState:
             data = entry.data
             if data.startswith(CONFIG_CHANGE_PREFIX):
                 self._write_buffer.members = Configuration(entry.slot, decode_members(data))
+                self._on_split(self._write_buffer.members.members.split)
             elif data:
                 decoded.append((entry, each := decode_shard_entry(data)))
                 self._apply_one(each, data)
@@ -101,21 +105,29 @@ class ShardState:
             self._try_to_flush()
         return decoded
 
+    def _on_split(self, split: Split | None) -> None:
+        if split is not None and (self.prepared or self.spilled or self.largest_ts > split.ts):
+            raise ReplicaStopped(f"{self.group}: it has split before all its transactions had ended")
+        self.split = split
+
     def flush(self) -> None:
         """Writes all applied entries to the store in one local transaction."""
         engine = self.engine
         if self.applied == engine.applied:
             return
+        slots = range(engine.applied + 1, self.applied + 1)
         try:
             engine.begin()
             self._write_buffer.write(engine)
             engine.set_watermarks(self.watermarks)
-            for slot in range(engine.applied + 1, self.applied + 1):
+            for slot in slots:
                 engine.advance(slot, self.epoch)
             engine.commit()
         except BaseException:
             engine.rollback()
             raise
+        if self.on_flush is not None:
+            self.on_flush(Flush(slots, self._write_buffer, self.watermarks, self._bytes))
         self._needs_gc |= self._write_buffer.advances_watermarks
         self._write_buffer, self._bytes = WriteBuffer(), 0
 
@@ -195,6 +207,8 @@ class ShardState:
         return {txn: decode_outcome_head(record).commit_ts for txn, record in page}, end
 
     def _apply_one(self, entry: ShardEntry, data: bytes) -> None:
+        if self.split is not None and isinstance(entry, PrepareTxn | CommitTxn | Spill):
+            raise ReplicaStopped(f"{self.group}: {entry.txn.hex()} cannot follow the split")
         if isinstance(entry, PrepareTxn):
             self._on_prepare(entry, data)
         elif isinstance(entry, EndTxn):
@@ -209,7 +223,7 @@ class ShardState:
             self._on_undo_spill(entry)
         elif isinstance(entry, UnprepareTxn):
             self._remove_prepared(entry.txn)
-        else:
+        elif self.split is None:  # a late entry must not change what the children begin with
             self._on_advance_watermarks(entry)
 
     def _on_prepare(self, entry: PrepareTxn, data: bytes) -> None:
@@ -323,8 +337,8 @@ class WriteBuffer:
     """
 
     __slots__ = (
-        "_changes", "_images", "advances_watermarks", "ancestors", "ended", "has_ddl", "has_spilled_ddl", "members",
-        "outcomes", "prepared", "rows",
+        "_changes", "image_count", "advances_watermarks", "ancestors", "ended", "has_ddl", "has_spilled_ddl",
+        "members", "outcomes", "prepared", "rows",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -338,14 +352,14 @@ class WriteBuffer:
         self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
         self._changes: list[tuple[Ddl | None, Sequence[Image], int] | Spill | UndoSpill | EndTxn] = []
-        self._images = 0
+        self.image_count = 0
 
     def change(
         self, ddl: Ddl | None, images: Sequence[Image], locks: Sequence[tuple[int, bytes, int]], commit_ts: int
     ) -> None:
         """Adds the changes of a commit that held these locks."""
         self._changes.append((ddl, images, commit_ts))
-        self._images += len(images)
+        self.image_count += len(images)
         for table, key, mode in locks:
             if CONFLICT[mode][S]:
                 (self.ancestors if mode == IX else self.rows).add((table, key))
@@ -354,7 +368,7 @@ class WriteBuffer:
     def spill(self, entry: Spill | UndoSpill, spilled: SpillInfo) -> None:
         """Adds an entry of a transaction with these spills. It fills the buffer, because many more will follow."""
         self._changes.append(entry)
-        self._images += MAX_IMAGES
+        self.image_count += MAX_IMAGES
         self.rows.update([(table, b"") for table in spilled.tables])
         self.has_spilled_ddl |= entry.number in spilled.ddl
 
@@ -366,7 +380,7 @@ class WriteBuffer:
     @property
     def is_full(self) -> bool:
         """Returns whether writing even more rows at once would block the event loop too long."""
-        return self._images >= MAX_IMAGES
+        return self.image_count >= MAX_IMAGES
 
     def overlaps(self, fragments: Sequence[Fragment]) -> bool:
         """Returns whether the fragments might read an unwritten change. Snapshots also read the watermarks."""
@@ -392,6 +406,15 @@ class WriteBuffer:
         """Writes the changes, between the engine's `begin` and `commit`."""
         engine.drop_prepared(self.ended)
         engine.put_prepared(self.prepared.items())
+        self.write_rows(engine)
+        for is_commit_group in (False, True):
+            records = [(txn, record) for txn, (record, is_own) in self.outcomes.items() if is_own == is_commit_group]
+            engine.put_outcomes(records, is_commit_group)
+        if self.members is not None:
+            engine.set_members(*self.members)
+
+    def write_rows(self, engine: Engine) -> None:
+        """Writes only the rows and the definitions."""
         for change in self._changes:
             if isinstance(change, EndTxn):
                 engine.publish_spills(change.txn, change.commit_ts)
@@ -403,11 +426,22 @@ class WriteBuffer:
                 engine.undo_spill(change.txn, change.number)
             else:
                 _commit(engine, *change)
-        for is_commit_group in (False, True):
-            records = [(txn, record) for txn, (record, is_own) in self.outcomes.items() if is_own == is_commit_group]
-            engine.put_outcomes(records, is_commit_group)
-        if self.members is not None:
-            engine.set_members(*self.members)
+
+
+class Flush(NamedTuple):
+    """Describes one local transaction that has applied the entries at `slots`, which have `size` bytes."""
+
+    slots: range
+    buffer: WriteBuffer
+    watermarks: Watermarks
+    size: int
+
+    def write_rows(self, engine: Engine) -> None:
+        """Repeats it in the store of a child. Raises ReplicaStopped unless that is at the slot before."""
+        for slot in self.slots:
+            engine.advance(slot, 0)
+        self.buffer.write_rows(engine)
+        engine.set_watermarks(self.watermarks)
 
 
 def _commit(engine: Engine, ddl: Ddl | None, images: Sequence[Image], commit_ts: int) -> None:

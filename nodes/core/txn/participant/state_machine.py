@@ -51,6 +51,7 @@ from nodes.core.txn.messages import (
     WaitGraphRequest,
     WatchTable,
 )
+from nodes.core.txn.participant.draining import OPEN, Drain
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.recovery import InDoubtResolver
 from nodes.core.txn.participant.sequences import SequenceServer
@@ -65,10 +66,11 @@ from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED, EXPIRED, UNDEC
 class ShardLeadership:
     """Holds the in-memory state of a shard's leader, which is discarded when its epoch ends."""
 
-    def __init__(self, state: ShardState, reader: LocalReader, host: Host) -> None:
+    def __init__(self, state: ShardState, reader: LocalReader, host: Host, deliver: Callable[[int, Any], None]) -> None:
         self.participant = Participant(state, host)
         self.snapshots = LeaderReads(self.participant, reader, host)
         self.sequences = SequenceServer(self.participant, host)
+        self.drain = Drain(self.participant, self.sequences, host, deliver)
         self.waits = WaitReporter(self.participant, self.snapshots, host)
         self.resolver = InDoubtResolver(state, host)
         self.acknowledged: dict[str, dict[bytes, None]] = {}  # commits to acknowledge at the next tick, by commit group
@@ -105,6 +107,7 @@ class Shard:
     # -- the replica
 
     def apply(self, entries: list[Entry]) -> None:
+        was_live = self.state.split is None
         fresh = self.state.apply(entries)
         self._answer_watches()
         leadership = self.leadership
@@ -115,9 +118,10 @@ class Shard:
             leadership.participant.spiller.resume()
             leadership.participant.run()
             leadership.sequences.resume()
+            leadership.drain.reopen() if was_live and self.state.split is not None else leadership.drain.check()
 
     def become_leader(self) -> None:
-        self.leadership = ShardLeadership(self.state, self.reader, self.host)
+        self.leadership = ShardLeadership(self.state, self.reader, self.host, self.receive)
         self.gc.participant = self.leadership.participant
 
     def flush_proposals(self) -> None:
@@ -131,7 +135,15 @@ class Shard:
         leadership.snapshots.step_down()
         for message in leadership.sequences.waiting():
             self._refuse(message.gateway, message)
+        leadership.drain.reopen()
         self.gc.participant = None
+
+    @property
+    def is_expired(self) -> bool:
+        """Returns whether the shard has split, and its outcomes and snapshots need not be kept any longer."""
+        retention, split = self.gc.retention, self.state.split
+        outcome_horizon = retention.id_horizon(self.host.constants.outcomes_kept_ms)
+        return split is not None and min(outcome_horizon, retention.history_horizon()) >= split.ts
 
     @property
     def has_open_txns(self) -> bool:
@@ -151,7 +163,7 @@ class Shard:
             self.gc.retention.txns.add(message.ts, self.host.now)
         elif self.leadership is None:
             self._refuse(sender, message)
-        else:
+        elif self.leadership.drain.state == OPEN or not self.leadership.drain.holds(message):
             handler = self._handlers.get(type(message))
             if handler is not None:
                 handler(self.leadership, message)
@@ -164,6 +176,7 @@ class Shard:
             self.leadership.sequences.tick()
             self.leadership.resolver.tick()
             self.leadership.waits.tick()
+            self.leadership.drain.tick()
             self.leadership.participant.end_batcher.propose()
             self._flush_acknowledged(self.leadership)
         self.gc.tick()
@@ -365,6 +378,9 @@ class GarbageCollector:
         if self._host.now < self._due:
             return
         self._due = self._host.now + self._every_ticks()
+        if self._state.split is not None:  # it stays as it is, so that all replicas build the same children
+            self.retention.record(self._state.split.ts)
+            return
         self.retention.record(self._state.largest_ts)
         participant = self.participant
         if participant is not None and self._has_unexpired_data():

@@ -1,0 +1,140 @@
+"""A shard's leader waits until it has no transaction, before a split or a handover (docs/architecture/21-splits.md).
+
+    OPEN ── no long transaction ──> DRAINING ── none is left ──> DRAINED ── `keep_closed` ──> CLOSED
+      ^                                │ new ones wait             │ reads wait too              │
+      └────────────────────────────────┴─── the pause is over ─────┘                             │
+      └───────────────────────────────────────────────────────────────────────────── `reopen` ───┘
+
+After trying for `drain_timeout_ms`, it aborts the transactions that a new leader would also abort. It spares those that
+lock a whole table, because a schema change or a large transaction would lose much work.
+
+*Invariant*: while the shard is DRAINED or CLOSED, it has no lock, prepared transaction or spill, gives out no value of
+a sequence, and accepts no read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from nodes.core.host import Host
+from nodes.core.locks import X
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.messages import (
+    COMMIT,
+    ENDED,
+    ClosedTimestampRequest,
+    Execute,
+    ReadIndexRequest,
+    Refused,
+    SnapshotRead,
+)
+from nodes.core.txn.participant.execution import ABORTABLE, Participant
+from nodes.core.txn.participant.sequences import SequenceServer
+from txstore.errors import ErrorInfo
+
+OPEN, DRAINING, DRAINED, CLOSED = range(4)
+PAUSE_TICKS = 10  # the longest wait of a new transaction; one that runs for as long counts as long
+RETRY_TICKS = 60  # between two pauses
+_READS = (SnapshotRead, ReadIndexRequest, ClosedTimestampRequest)
+
+
+class Drain:
+    """Belongs to one leadership. `deliver` handles a message that has waited in `held`."""
+
+    def __init__(
+        self, participant: Participant, sequences: SequenceServer, host: Host, deliver: Callable[[int, Any], None]
+    ) -> None:
+        self.state = OPEN
+        self.held: list[Any] = []
+        self._participant, self._sequences, self._host, self._deliver = participant, sequences, host, deliver
+        self._callback: Callable[[], None] | None = None
+        self._earlier: list[bytes] = []  # the transactions at the last look
+        self._due_at = self._aborts_from = 0
+
+    @property
+    def is_requested(self) -> bool:
+        return self._callback is not None
+
+    def request(self, callback: Callable[[], None]) -> None:
+        """Calls `callback` whenever the shard becomes DRAINED, until `reopen`."""
+        assert self._callback is None, "a shard is drained for one purpose at a time"
+        self._callback, self._earlier = callback, self._txns()
+        self._due_at = self._host.now + (PAUSE_TICKS if self._earlier else 0)
+        self._aborts_from = self._host.now + self._host.constants.drain_timeout_ms // TICK_MS
+
+    def keep_closed(self) -> None:
+        assert self.state == DRAINED, "only a drained shard closes"
+        self.state = CLOSED
+
+    def reopen(self) -> None:
+        self._callback = None
+        self._end_pause()
+
+    def holds(self, message: Any) -> bool:
+        """Returns whether the message has to wait. Call it only if the shard is not OPEN."""
+        if isinstance(message, Execute):
+            is_known = message.txn in self._participant.active or message.txn in self._participant.state.prepared
+            must_wait = not is_known and message.step <= 1
+        else:
+            must_wait = self.state != DRAINING and type(message) in _READS
+        if must_wait:
+            self.held.append(message)
+        return must_wait
+
+    def tick(self) -> None:
+        now = self._host.now
+        if self._callback is None or self.state == CLOSED:
+            return
+        if now >= self._due_at:
+            self._try_pause() if self.state == OPEN else self._end_pause()
+        elif self.state == DRAINING and now >= self._due_at - PAUSE_TICKS // 2 and self._may_abort():
+            self._abort_all()
+        self.check()
+
+    def check(self) -> None:
+        """Notices that the last transaction has ended."""
+        if self.state == DRAINING and self._callback is not None and not (self._txns() or self._sequences.waiting()):
+            self.state = DRAINED
+            self._sequences.suspend()
+            self._callback()
+
+    def _txns(self) -> list[bytes]:
+        participant = self._participant
+        return [*participant.active, *participant.state.prepared, *participant.state.spilled, *participant.spiller.txns]
+
+    def _try_pause(self) -> None:
+        """A pause would be in vain while there is a long transaction."""
+        earlier, self._earlier = self._earlier, self._txns()
+        self._due_at = self._host.now + PAUSE_TICKS
+        if set(earlier).isdisjoint(self._earlier) or self._may_abort():
+            self.state = DRAINING
+            self._participant.end_batcher.propose()
+
+    def _end_pause(self) -> None:
+        self.state, self._due_at = OPEN, self._host.now + RETRY_TICKS
+        self._sequences.is_suspended = False
+        held, self.held = self.held, []
+        for message in held:
+            self._deliver(message.gateway, message)
+
+    def _may_abort(self) -> bool:
+        return self._host.now >= self._aborts_from and not any(map(self._locks_table, self._txns()))
+
+    def _locks_table(self, txn: bytes) -> bool:
+        return any(mode == X and not key for (_, key), mode in self._participant.locks.held_by(txn).items())
+
+    def _abort_all(self) -> None:
+        """Also refuses those that wait here, because a prepared one may need their locks on other shards."""
+        participant = self._participant
+        for active in [each for each in participant.active.values() if each.state in ABORTABLE]:
+            participant.abort(active, self._refusal(active.txn))
+        for message in self.held:
+            if message.finish != COMMIT and not participant.replay_response(message):
+                participant.cache_response(self._refusal(message.txn))
+                participant.replay_response(message)
+        participant.run()
+
+    def _refusal(self, txn: bytes) -> Refused:
+        reason = f"{self._host.group} has waited too long for a moment to split or move (drain_timeout_ms)"
+        return Refused(txn, self._host.group, ENDED, error=ErrorInfo("aborted", reason, "40001"))

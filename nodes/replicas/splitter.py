@@ -1,0 +1,261 @@
+"""Splits a shard, and builds the stores of its children on this node (docs/architecture/21-splits.md).
+
+    the leader:      copy ── catch up ── drain ── draw a timestamp ── log the split ── catch up ── install
+    any other voter:                                                  apply the split ── copy ──── install
+
+Only the log entry counts. All else is in memory or in temporary files, and begins again after a failure.
+
+*Invariants*: a child's store is installed only if it has exactly the parent's state at the split, and the child's log
+still begins there. From the proposal until its entry is applied or the leadership ends, the shard stays closed.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from nodes.core.engine import CHILD_BASE_SLOT, ChildStore, Engine, StoreBlocked
+from nodes.core.membership import ChangeRefused, Split
+from nodes.core.replicated_log import TICK_MS, NotLeader
+from nodes.core.txn.participant.draining import CLOSED, DRAINED, Drain
+from nodes.core.txn.participant.state import Flush
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.replicas.interfaces import Replica
+from nodes.storage.sqlite.split import CopySlots
+from txstore.errors import ReplicaStopped, StoreError
+from txstore.protocol import ids
+
+REQUEST_TICKS = 10_000 // TICK_MS  # a request lapses unless it is repeated
+RETRY_TICKS = 100
+COPY_TIMEOUT_MS = 3_600_000
+CATCH_UP_IMAGES = 500  # in one turn of the event loop
+MAX_BACKLOG_BYTES = 128 << 20  # of log entries
+_FAILURES = (OSError, ReplicaStopped, StoreBlocked)
+
+
+class _Build:
+    """Holds one try to build both stores from `shard`. `engines` has those that are copied."""
+
+    def __init__(self, shard: Shard, stores: list[ChildStore]) -> None:
+        self.shard, self.stores = shard, stores
+        self.engines: list[Engine] = []
+        self.backlog: deque[Flush] = deque()
+        self.backlog_bytes = 0
+        self.is_busy = False  # a worker or a thread has the files
+        self.is_sealed = False
+
+    def on_flush(self, flush: Flush) -> None:
+        self.backlog.append(flush)
+        self.backlog_bytes += flush.size
+
+    def catch_up(self) -> None:
+        """Writes the next few of the parent's changes to both stores."""
+        images, batch = 0, list[Flush]()
+        while self.backlog and images < CATCH_UP_IMAGES:
+            batch.append(self.backlog.popleft())
+            images += 1 + batch[-1].buffer.image_count
+            self.backlog_bytes -= batch[-1].size
+        for engine in self.engines if batch else []:
+            engine.begin()
+            for flush in batch:
+                if flush.slots[-1] > engine.applied:  # otherwise the copy has it
+                    flush.write_rows(engine)
+            engine.commit()
+
+    def seal(self) -> None:
+        for store in self.stores:
+            store.seal()
+
+    def discard(self) -> None:
+        for store in self.stores:
+            store.discard()
+
+
+class Splitter:
+    """Each replica has one. It does nothing unless its group is a user shard."""
+
+    def __init__(self, group: Replica) -> None:
+        self._group = group
+        self._requested_until = self._retry_at = 0
+        self._failure = ""
+        self._build: _Build | None = None
+        self._drain: Drain | None = None
+        self._pauses = 0
+        self._is_step_due = False
+
+    @property
+    def phase(self) -> str:
+        """Says what the split is doing on this node, or returns ""."""
+        if self._build is None:
+            return (self._failure or "starting") if self._is_wanted() else ""
+        if len(self._build.engines) < len(self._build.stores):
+            return "copying rows"
+        if self._group.configuration.members.split is not None:
+            return "starting the new shards"
+        return "catching up" if self._drain is None else "waiting for open transactions"
+
+    @property
+    def is_building(self) -> bool:
+        """Returns whether the children here can expect their stores, and need not ask their leaders."""
+        return not self._failure and not self._group.stop_reason and self._is_wanted()
+
+    def on_request(self) -> None:
+        group = self._group
+        if group.served_epoch and group.group in group.driver.shards.names:
+            can_split = len(group.driver.shards.slots_of(group.code)) > 1
+            self._requested_until = group.now + REQUEST_TICKS if can_split else 0
+
+    def tick(self) -> None:
+        group, build = self._group, self._build
+        if not self._is_wanted() or (build is not None and build.shard is not group.machine):
+            self.close()
+        elif group.now >= self._retry_at and not group.stop_reason:
+            try:
+                self._advance(build or self._begin())
+            except _FAILURES as error:
+                self._fail(error)
+
+    def close(self) -> None:
+        """Gives up the files and the drain. A split that is proposed goes on."""
+        build, drain = self._build, self._drain
+        self._build = self._drain = None
+        if drain is not None and drain.state != CLOSED:
+            drain.reopen()
+        if build is not None:
+            build.shard.state.on_flush = None
+            if not build.is_busy:
+                self._discard(build)
+
+    def _discard(self, build: _Build) -> None:
+        self._group.in_thread(build.discard, lambda _, error: None)
+
+    def _fail(self, reason: object) -> None:
+        self._group.driver.log.error("%s: the stores of its split could not be built: %s", self._group.group, reason)
+        self._failure, self._retry_at = f"about to try again, because {reason}", self._group.now + RETRY_TICKS
+        self.close()
+
+    def _is_wanted(self) -> bool:
+        group = self._group
+        if group.configuration.members.split is None:
+            return group.now < self._requested_until and group.served_epoch > 0
+        return any(group.driver.placement.is_joining(each) or self._lacks_store(each) for each in self._children())
+
+    def _children(self) -> list[int]:
+        return list(self._group.driver.shards.children_of(self._group.code))
+
+    def _lacks_store(self, code: int) -> bool:
+        child = self._group.driver.groups.get(code)
+        if child is None or child.stopped:
+            return False
+        return child.log.needs_snapshot and child.log.first_slot == CHILD_BASE_SLOT + 1
+
+    def wake(self) -> None:
+        """Takes the next step in the next turn of the event loop, and not at the next tick."""
+        if not self._is_step_due:
+            self._is_step_due = True
+            self._group.driver.env.call_soon(self._step)
+
+    def _step(self) -> None:
+        self._is_step_due = False
+        if not self._group.stopped:
+            self.tick()
+            self._group.driver.wake()
+
+    # -- building the stores
+
+    def _begin(self) -> _Build:
+        group, driver = self._group, self._group.driver
+        stores = [
+            driver.stores.child(group.group, ids.group_name(each), driver.shards.slots_of(each))
+            for each in self._children()
+        ]
+        build = self._build = _Build(cast(Shard, group.machine), stores)
+        build.shard.state.on_flush = build.on_flush
+        return build
+
+    def _advance(self, build: _Build) -> None:
+        if build.backlog_bytes > MAX_BACKLOG_BYTES:
+            self._fail("the shard was written faster than it was copied")
+        elif build.is_busy:
+            return
+        elif build.is_sealed:
+            self._install(build)
+        elif len(build.engines) < len(build.stores):
+            store, build.is_busy = build.stores[len(build.engines)], True
+            work = CopySlots(store.path, store.slots.start, store.slots.stop)
+            self._group.work(work, 0, COPY_TIMEOUT_MS, partial(self._on_copied, build, store))
+        else:
+            self._catch_up(build)
+
+    def _on_copied(self, build: _Build, store: ChildStore, content: Any, error: StoreError | None) -> None:
+        if self._resumes(build, error):
+            try:
+                build.engines.append(store.open(content))
+            except _FAILURES as failure:
+                self._fail(failure)
+
+    def _resumes(self, build: _Build, error: BaseException | None) -> bool:
+        """Handles the end of a job, and returns whether its build goes on."""
+        build.is_busy = False
+        if build is not self._build:
+            self._discard(build)
+        elif error is not None:
+            self._fail(error)
+        self.wake()
+        return build is self._build
+
+    def _catch_up(self, build: _Build) -> None:
+        state = build.shard.state
+        if state.split is not None:
+            self._group.flush()
+            if self._group.stopped:
+                return
+        build.catch_up()
+        if build.backlog:
+            self.wake()
+        elif state.split is None:
+            self._request_drain(build.shard)
+        elif any(each.applied != state.applied for each in build.engines):
+            self._fail("the shard's file is behind its log")
+        else:
+            build.is_busy = True
+            self._group.in_thread(build.seal, partial(self._on_sealed, build))
+
+    def _on_sealed(self, build: _Build, _: Any, error: BaseException | None) -> None:
+        build.is_sealed = self._resumes(build, error)
+
+    def _install(self, build: _Build) -> None:
+        driver = self._group.driver
+        if any(driver.placement.is_joining(each) for each in self._children()):
+            return
+        for at, code in enumerate(self._children()):
+            if self._lacks_store(code):
+                driver.groups[code].begin_with(build.stores[at])
+        self.close()
+
+    # -- logging the split
+
+    def _request_drain(self, shard: Shard) -> None:
+        if shard.leadership is not None and not shard.leadership.drain.is_requested:
+            self._drain = drain = shard.leadership.drain
+            drain.request(partial(self._on_drained, drain))
+
+    def _on_drained(self, drain: Drain) -> None:
+        self._pauses += 1
+        self._group.timestamp(partial(self._propose, drain, self._pauses))
+
+    def _propose(self, drain: Drain, pause: int, ts: int) -> None:
+        """The timestamp was drawn in this pause, so it is above all commits of the shard. This node comes first among
+        the children's voters, because only it has their stores."""
+        group, members = self._group, self._group.configuration.members
+        if drain.state != DRAINED or pause != self._pauses or group.log.configuration != group.configuration:
+            return
+        voters = (group.node, *[node for node in members.voters if node != group.node])
+        try:
+            group.reconfigure(replace(members, split=Split(ts, voters)))
+        except (ChangeRefused, NotLeader):
+            return  # the next pause tries again
+        drain.keep_closed()

@@ -1,0 +1,34 @@
+"""Each node answers its own late messages to a shard that has split and is deleted (docs/architecture/21-splits.md)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nodes.core.host import GATEWAY
+from nodes.core.txn import messages
+from nodes.replicas.interfaces import LocalNode
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, EXPIRED
+
+
+def answer(node: LocalNode, shard: str, split_ts: int, sender: int, message: Any) -> None:
+    """The shard had ended all its transactions before the split, and has forgotten their outcomes."""
+    if isinstance(message, messages.Outcome) and message.commit:
+        node.to_leader(message.commit_group, messages.Acknowledge([message.txn], shard))
+    elif (response := _response(shard, split_ts, message)) is not None:
+        node.send(sender, GATEWAY, response)
+
+
+def _response(shard: str, split_ts: int, message: Any) -> Any:
+    if isinstance(message, messages.Execute):
+        may_have_committed = message.finish == messages.COMMIT and ids.time_of(message.txn) <= split_ts
+        return messages.Refused(message.txn, shard, messages.RETIRED, expired=may_have_committed)
+    if isinstance(message, messages.TxnStatusRequest):
+        if ids.time_of(message.txn) <= split_ts:
+            return messages.TxnStatusResponse(message.request_id, message.txn, EXPIRED, 0, "", known_since=split_ts)
+        return messages.TxnStatusResponse(message.request_id, message.txn, ABORTED, 0, f"{shard} had split")
+    if isinstance(message, messages.SnapshotRead):
+        return messages.SnapshotRefused(message.request_id, shard, messages.RETIRED)
+    if isinstance(message, messages.SequenceRequest):
+        return messages.SequenceResponse(message.request_id, None)
+    return messages.TableChanged(message.request_id) if isinstance(message, messages.WatchTable) else None

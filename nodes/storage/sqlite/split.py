@@ -1,0 +1,146 @@
+"""Makes the store of a new shard from that of the shard which splits (docs/architecture/21-splits.md).
+
+A worker process copies the rows of the child's slots with their history, and all definitions. `ChildEngine` then takes
+the parent's later changes, and ignores those of other slots. Outcomes and members stay with the parent.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any, ClassVar
+
+import apsw
+import msgspec
+from msgspec.structs import replace
+
+from nodes.core.engine import CHILD_BASE_SLOT
+from nodes.sql import keys
+from nodes.sql.schema import UNCOMMITTED, Image, TableDef, quote
+from nodes.storage.sqlite import spills
+from nodes.storage.sqlite.connection import enable_checksums, require_checksums
+from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
+from nodes.storage.sqlite.layout import Layout, layout_of
+
+_LEFT_EMPTY = ("engine_prepared", "engine_outcome", "engine_home_outcome")
+_SCHEMA = "SELECT type, name, sql FROM parent.sqlite_schema WHERE sql NOT NULL AND name <> 'group_members'"
+_OPEN_SPILLS = """
+SELECT rowid, table_id, keys FROM main.engine_spills
+WHERE table_id > 0 AND txn IN (SELECT txn FROM main.engine_hidden WHERE end = ?)"""
+
+
+class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
+    """Writes a new file at `path` with the slots from `start` to before `stop`. For a store in memory, it returns that
+    file's content instead."""
+
+    result_type: ClassVar[Any] = bytes
+
+    path: str
+    start: int
+    stop: int
+
+    def run(self, evaluator: Any) -> bytes:
+        try:
+            return self._in_memory(evaluator) if evaluator.path is None else self._to_file(evaluator.path)
+        except STORAGE_ERRORS as error:
+            raise storage_error(error, evaluator.path) from error
+
+    def _in_memory(self, parent: SqliteEngine) -> bytes:
+        content = parent.copy()
+        with closing(apsw.Connection(":memory:")) as db:
+            db.execute("ATTACH ':memory:' AS parent")
+            db.deserialize("parent", content.read(0, content.size))
+            _copy(db, range(self.start, self.stop))
+            return db.serialize("main")
+
+    def _to_file(self, parent: Path) -> bytes:
+        Path(self.path).unlink(missing_ok=True)  # a task may be started again
+        os.close(os.open(self.path, os.O_CREAT | os.O_EXCL, 0o600))
+        with closing(apsw.Connection(self.path, flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI)) as db:
+            enable_checksums(db)
+            db.pragma("journal_mode", "off")
+            db.pragma("user_version", 1)  # only pages written after the first one get checksums
+            db.execute("ATTACH ? AS parent", (f"{parent.absolute().as_uri()}?mode=ro",))
+            require_checksums(db, "parent")
+            _copy(db, range(self.start, self.stop))
+            db.pragma("journal_mode", "wal", schema="main")
+        return b""
+
+
+def _copy(db: apsw.Connection, slots: range) -> None:
+    """Reads the parent in one local transaction. The tables get their constraints last, so no row is checked again."""
+    db.execute("BEGIN")
+    schema = list(db.execute(_SCHEMA))
+    stored = list(db.execute("SELECT id, definition FROM parent.engine_tables WHERE laid_out"))
+    tables = {id: layout_of(definition).table for id, definition in stored}
+    owners = {name: each for each in tables.values() for name in (each.physical, f"{each.physical}__history")}
+    for _, name, sql in schema:
+        db.execute(_unconstrained(owners[name]) if name in owners and name == owners[name].physical else sql)
+    filters = {id: _key_filter(table, slots) for id, table in tables.items()}
+    db.create_scalar_function("is_kept", lambda *values: filters[values[0]](values[1:]))
+    for name in [name for kind, name, _ in schema if kind == "table" and name not in _LEFT_EMPTY]:
+        condition = _condition(owners[name]) if name in owners else "true"
+        db.execute(f"INSERT INTO main.{quote(name)} SELECT * FROM parent.{quote(name)} WHERE {condition}")
+    has_spills = db.table_exists("main", "engine_spills")
+    for rowid, id, encoded in list(db.execute(_OPEN_SPILLS, (UNCOMMITTED,))) if has_spills else []:
+        kept = msgspec.msgpack.encode([key for key in msgspec.msgpack.decode(encoded) if filters[id](key)])
+        db.execute("UPDATE main.engine_spills SET keys = ? WHERE rowid = ?", (kept, rowid))
+    db.execute("PRAGMA writable_schema = ON")
+    rowids = dict(list(db.execute("SELECT name, rowid FROM main.sqlite_schema")))
+    for _, name, sql in schema:
+        db.execute("UPDATE main.sqlite_schema SET sql = ? WHERE rowid = ?", (sql, rowids[name]))
+    db.execute("COMMIT")
+
+
+def _unconstrained(table: TableDef) -> str:
+    columns = tuple([replace(each, not_null=False) for each in table.columns])
+    return Layout(replace(table, columns=columns, checks=())).create
+
+
+def _condition(table: TableDef) -> str:
+    return f"is_kept({table.id}, {', '.join([table.columns[at].sql for at in table.primary_key])})"
+
+
+def _key_filter(table: TableDef, slots: range) -> Callable[[Sequence[Any]], bool]:
+    """Returns a function that says whether a primary key belongs to one of the slots."""
+    encode = keys.encoder(tuple([table.columns[at].type for at in table.shard_by]))
+    positions = [table.primary_key.index(at) for at in table.shard_by]
+    return lambda key: keys.slot_of(encode([key[at] for at in positions])) in slots
+
+
+class ChildEngine(SqliteEngine):
+    """Opens the result of `CopySlots`. Its applied slot is one of the parent's log, until `rebase`."""
+
+    def __init__(self, path: Path | None, slots: range) -> None:
+        super().__init__(path)
+        self._slots = slots
+
+    def install(self, images: Sequence[Image], commit_ts: int) -> None:
+        super().install(self._own(images), commit_ts)
+
+    def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
+        """Records even a spill that has no row for these slots, because it may be undone."""
+        self._step(lambda: self._tables.before_install(images))
+        own, layout = self._own(images), self._tables.layouts[images[0].table]
+        super().install(own, ts)
+        self._step(lambda: spills.hide(self._main, layout, txn, number, own, ts))
+
+    def _own(self, images: Sequence[Image]) -> list[Image]:
+        """A row whose new key belongs to the other child is deleted in one, and inserted in the other."""
+        layouts, found = self._tables.layouts, list[Image]()
+        filters = {id: _key_filter(layouts[id].table, self._slots) for id in {each.table for each in images}}
+        for image in images:
+            is_own, key_of = filters[image.table], layouts[image.table].key_of
+            row = image.row if image.row is not None and is_own(key_of(image.row)) else None
+            if image.old_key is not None and is_own(image.old_key):
+                found.append(Image(image.table, image.old_key, image.old_ts, row))
+            elif row is not None:
+                found.append(Image(image.table, None, 0, row))
+        return found
+
+    def rebase(self) -> None:
+        """Makes this the state with which the child's own log begins. Only `close` or `copy` may follow."""
+        self._apply("UPDATE engine_state SET applied = ?, epoch = 0", (CHILD_BASE_SLOT,))

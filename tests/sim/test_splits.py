@@ -1,0 +1,237 @@
+"""Shards split while the cluster serves (docs/architecture/21-splits.md). Random runs split them under faults, too."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.snapshot_transfer import SnapshotChunk
+from nodes.core.txn.messages import Decide
+from nodes.core.txn.participant.draining import CLOSED, DRAINING
+from nodes.sql import keys
+from nodes.sql.shard_map import ShardMap
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.workloads.operations import as_received
+from txstore.errors import StoreError
+from txstore.protocol import ids
+from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, TxnRequest
+from txstore.protocol.requests import COMMITTED, EXPIRED, Reply, Request, Statement
+
+ROWS = 40
+TABLE = (
+    "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL)",
+    f"INSERT INTO t VALUES {', '.join(f'({id}, {id})' for id in range(ROWS))}",
+)
+TOTAL, SUM = "SELECT count(*), sum(n) FROM t", sum(range(ROWS))
+
+
+def ids_on(shard: int) -> list[int]:
+    return [id for id in range(ROWS) if keys.shard_slot(["INT"], [id]) in ShardMap(2).slots_of(shard)]
+
+
+def begin(client: Client, *statements: str) -> str:
+    client._count(partial(client.driver.gateway.interactive.begin, 0, b""))
+    id: str = client.response.id
+    for sql in statements:
+        assert not isinstance(call(client, id, RUN, sql), StoreError), client.response
+    return id
+
+
+def call(client: Client, id: str, op: int, *statements: str) -> Any:
+    request = TxnRequest(0, id, op, 0, [Statement(sql) for sql in statements])
+    client._run(partial(client.driver.gateway.interactive.handle, request))
+    return client.response
+
+
+def start(client: Client, sql: str) -> list[Any]:
+    client.request(sql, timeout_ms=30_000)((responses := list[Any]()).append)
+    client.driver.wake()
+    return responses
+
+
+def rows(client: Client, sql: str) -> Any:
+    return client.rows(sql, timeout_ms=10_000)
+
+
+def stored(cluster: LockstepCluster, shard: int) -> list[list[Any]]:
+    """Returns the rows of `t` and their history, which must be the same on all replicas."""
+    cluster.run(200 * MS)
+    found = []
+    for driver in cluster.drivers():
+        replica: Any = driver.groups[shard]
+        replica.flush()
+        name = replica.store.table_named("t").physical
+        queries = [f"SELECT id, n, _ts FROM {each} ORDER BY id, _ts" for each in (name, f"{name}__history")]
+        found.append([replica.store._main.read(sql) for sql in queries])
+    assert all(each == found[0] for each in found)
+    return found[0]
+
+
+def test_children_have_the_rows_and_the_history_and_nothing_crosses_the_network() -> None:
+    with lockstep(*TABLE) as cluster:
+        client = Client(cluster, 3)
+        client.rows(TOTAL, needs_snapshot_ts=True)
+        past = Request([Statement(TOTAL)], 5_000, as_of=str(client.response.ts))
+        client.rounds("UPDATE t SET n = n + 1")
+        for shard in ("s1", "s3"):
+            cluster.split(shard)
+        assert client.driver.shards.names == ["s7", "s8", "s4", "s2"]
+        for shard in (7, 8, 4):
+            assert [[row[0] for row in each] for each in stored(cluster, shard)] == [ids_on(shard)] * 2
+        assert rows(client, TOTAL) == [[ROWS, SUM + ROWS]]
+        client._count(partial(client.driver.gateway.submit, past, 0, False, b"", lambda id: None))
+        assert client.response.results[0].rows == [[ROWS, SUM]]
+        assert not any(kind is SnapshotChunk for _, kind in cluster.sent)
+
+
+def forget_splits(client: Client) -> None:
+    """Gives the gateway the initial map, so that each of its routes is refused once."""
+    driver: Any = client.driver
+    driver.shards = ShardMap(2)
+    driver.placement.on_retired = lambda shard: setattr(driver, "shards", driver.shards.after_split(shard))
+
+
+def test_no_statement_fails_because_of_an_outdated_route() -> None:
+    child = "CREATE TABLE c (id SERIAL PRIMARY KEY, t INT REFERENCES t INITIALLY DEFERRED)"
+    with lockstep(*TABLE, child) as cluster:
+        client = Client(cluster, 1)
+        for shard in ("s1", "s2", "s3"):
+            cluster.split(shard)
+        for sql, expected in (
+            ("SELECT 1", [[1]]),
+            ("UPDATE t SET n = n + 100 WHERE id = 1 RETURNING n", [[101]]),
+            ("SELECT n FROM t WHERE id = 1", [[101]]),
+            ("DELETE FROM t WHERE id = NULL", []),
+            ("CREATE UNIQUE INDEX ON t (n)", []),
+            ("INSERT INTO c (t) VALUES (1), (2), (3) RETURNING t", [[1], [2], [3]]),
+            ("SELECT sum(n) FROM c JOIN t ON t.id = c.t", [[106]]),
+            ("ALTER TABLE t ALTER n TYPE BIGINT USING n * 2", []),
+            ("SELECT id FROM t WHERE n = 202", [[1]]),
+            ("INSERT INTO t VALUES (99, 202)", "constraint"),
+        ):
+            forget_splits(client)
+            assert rows(client, sql) == expected, (sql, client.response)
+        for sql in ("INSERT INTO c VALUES (50, 7)", "TRUNCATE c"):
+            forget_splits(client)
+            id = begin(client, sql)
+            forget_splits(client)
+            assert isinstance(call(client, id, COMMIT), Reply), (sql, client.response)
+
+
+def test_a_split_waits_for_an_open_transaction_and_the_children_get_its_spills() -> None:
+    with lockstep(*TABLE) as cluster:
+        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        id = begin(client, "UPDATE t SET n = 0", "ALTER TABLE t ADD m INT", "SELECT * FROM t")
+        cluster.request_split("s1")
+        cluster.run(2 * SECOND)
+        assert leader.splitter.phase == "waiting for open transactions"
+        call(client, id, ROLLBACK)
+        one = f"DELETE FROM t WHERE id = {ids_on(3)[0]}"
+        id = begin(client, one, "ALTER TABLE t ADD k INT DEFAULT 1", "UPDATE t SET id = id + 100")
+        assert leader.splitter.phase == "waiting for open transactions"
+        assert isinstance(call(client, id, COMMIT), Reply)
+        cluster.split("s1")
+        assert all(stored(cluster, 3) + stored(cluster, 4))
+        assert rows(client, "SELECT sum(k), sum(n) FROM t WHERE id > 99") == [[ROWS - 1, SUM - ids_on(3)[0]]]
+
+
+def test_only_a_transaction_without_a_table_lock_is_aborted_when_the_time_is_up() -> None:
+    with lockstep(*TABLE, drain_timeout_ms=500) as cluster:
+        client = Client(cluster, 1)
+        id = begin(client, "ALTER TABLE t ADD m INT")
+        cluster.request_split("s1")
+        cluster.run(2 * SECOND)
+        assert isinstance(call(client, id, COMMIT), Reply)
+        id = begin(client, "UPDATE t SET n = 0")
+        cluster.split("s1")
+        assert "drain_timeout_ms" in call(client, id, COMMIT).info.message
+        assert client.response.info.retryable
+        assert rows(client, TOTAL) == [[ROWS, SUM]]
+
+
+def test_a_prepared_transaction_holds_up_the_split_but_not_other_writes() -> None:
+    with lockstep(*TABLE, drain_timeout_ms=1) as cluster:
+        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        send = client.driver._send
+        client.driver._send = lambda *to: None if type(to[2]) is Decide else send(*to)  # type: ignore[method-assign,assignment]
+        responses = start(client, f"UPDATE t SET n = n + 1 WHERE id IN ({ids_on(1)[0]}, {ids_on(2)[0]})")
+        cluster.request_split("s1")
+        cluster.run_until(lambda: leader.machine.leadership.drain.state == DRAINING)
+        assert client.rows(f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[1]}", timeout_ms=1_000) == []
+        assert not responses
+        assert leader.machine.state.split is None
+        del client.driver._send
+        cluster.split("s1")
+        assert rows(client, TOTAL) == [[ROWS, SUM + 3]]
+
+
+def test_a_leader_that_has_not_applied_its_split_reads_nothing_and_draws_no_value() -> None:
+    with lockstep(*TABLE, "CREATE SEQUENCE s", *["SELECT nextval('s')"] * 3, shards=1) as cluster:
+        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        must_apply = leader._must_apply
+        leader._must_apply = lambda: leader.machine.leadership.drain.state != CLOSED
+        leader.driver.placement.on_announcement = lambda code, message: None
+        cluster.split("s1")
+        client.rounds("UPDATE t SET n = 100 WHERE id = 1")
+        ((value,),) = rows(client, "SELECT nextval('s')")
+        responses = [start(Client(cluster, 2), sql) for sql in ("SELECT n FROM t WHERE id = 1", "SELECT nextval('s')")]
+        cluster.run(200 * MS)
+        leader._must_apply = must_apply
+        cluster.run_until(lambda: all(responses))
+        assert [as_received(each[0]).results[0].rows for each in responses] == [[[100]], [[value + 1]]]
+
+
+@pytest.mark.parametrize("victims", [(2,), (1, 2, 3)])
+@pytest.mark.parametrize("step", ["_on_copied", "_propose", "_on_sealed", "_install"])
+def test_a_split_goes_on_after_a_crash(step: str, victims: tuple[int, ...]) -> None:
+    with lockstep(*TABLE) as cluster:
+        splitter = cluster.leader_of("s1").splitter
+        original = getattr(splitter, step)
+
+        def crash_after(*arguments: Any) -> None:
+            original(*arguments)
+            for node in victims:
+                cluster.timeline.at(0, partial(cluster.crash, node, True))
+
+        setattr(splitter, step, crash_after)
+        cluster.request_split("s1")
+        cluster.run_until(lambda: cluster.nodes[2].process is None)
+        for node in {*victims} - {2}:
+            cluster.start(node)
+        cluster.split("s1")
+        Client(cluster, 1).rounds("UPDATE t SET n = n + 1")
+        cluster.start(2)
+        cluster.run_until(lambda: cluster.drivers()[1].applied_slot("s4") == cluster.leader_of("s4").applied_slot)
+        assert [row[:2] for row in stored(cluster, 4)[0]] == [(id, id + 1) for id in ids_on(4)]
+
+
+def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_deleted() -> None:
+    kept = dict.fromkeys(("history_kept_ms", "outcomes_kept_ms", "txn_age_max_ms"), 3_000)
+    with lockstep(*TABLE, nodes=3, shards=2, watermark_every_ms=200, **kept) as cluster:
+        client, update = Client(cluster, 3), f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
+        client.rounds(update)
+        status = partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 3_000)
+        cluster.split("s1")
+        client._count(status)
+        assert client.response.state == COMMITTED
+        assert not cluster.leader_of("s1").machine.is_expired
+        cluster.run_until(lambda: cluster.leader_of("s1").machine.is_expired)
+        members, deleted = (
+            cluster.leader_of("s0").configuration.members,
+            {1: cluster.leader_of("s1").machine.state.split.ts},
+        )
+        cluster.leader_of("s0").reconfigure(replace(members, membership=replace(members.membership, deleted=deleted)))
+        cluster.run_until(lambda: not any("s1" in node.stores.live for node in cluster.nodes.values()))
+        client._count(status)
+        assert client.response.state == EXPIRED
+        forget_splits(client)
+        client.rounds(update)
+        for node in cluster.nodes:
+            cluster.crash(node)
+            cluster.start(node)
+        assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM + 2]]
+        assert not any(ids.group_code("s1") in driver.groups for driver in cluster.drivers())
