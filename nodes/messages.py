@@ -189,6 +189,7 @@ class MembersAnnouncement(msgspec.Struct, array_like=True, tag=76):
     membership_slot: int = 0
     epoch: int = 0
     leader: int = 0
+    applied_slot: int = 0  # an entry of `epoch` at which these were still the members
 
     @property
     def version(self) -> tuple[int, int, int]:
@@ -200,6 +201,11 @@ class AnnouncementsRequest(msgspec.Struct, array_like=True, tag=270):
     """Asks a node for the newest announcement of every group, unless they have this `digest`."""
 
     digest: int
+
+
+class ReannounceRequest(msgspec.Struct, array_like=True, tag=260):
+    """Asks a group's leader to announce the members again. The last announcement leaves the sender out, but is older
+    than its log."""
 
 
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
@@ -292,6 +298,7 @@ NodeRpc = (
     NodeStatusRequest | NodeStatusResponse | NodeTransactionsRequest | NodeTransactionsResponse | NodeTraceRequest
     | NodeTraceResponse | NodeInDoubtRequest | NodeInDoubtResponse | NodeCommitsRequest | NodeCommitsResponse
     | NodeMetricsRequest | NodeMetricsResponse | MoveLeaderRequest | MoveLeaderResponse | MembersAnnouncement
+    | ReannounceRequest
     | AdminRequest | AdminResponse | ForwardRequest | ForwardResponse | GatewayStatusRequest | GatewayStatusResponse
     | WorkloadRequest | WorkloadResponse | LockWaited | FormatMarker | SpoolRequest | SpoolResponse | SplitRequest
 )  # fmt: skip

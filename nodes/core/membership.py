@@ -4,9 +4,8 @@ A node joins as a learner and becomes a voter once it has caught up. Then the le
 commands are kept in the cluster membership, which is part of the members of `s0` and reaches every node. Each group's
 current leader derives its `next_step` from the cluster membership, so a change survives any number of failovers.
 
-*Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A removed node never
-returns to its group, and node numbers are never reused: the old replica's promises were deleted with it, and its late
-answers must not count for a new replica.
+*Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A former member may
+return to a group, because its node keeps its promises (`ReplicatedLog.tombstone`). Node numbers are never reused.
 *Left out*: joint consensus, which changes many voters at once. See docs/architecture/10-members.md.
 """
 
@@ -93,7 +92,7 @@ def initial_configuration(*voters: int) -> Configuration:
 
 
 class ReplicaAdded(msgspec.Struct, array_like=True, frozen=True, tag=196):
-    """Records that this replica started empty when the `members` of `slot` were chosen."""
+    """Records that this replica started with an empty store when the `members` of `slot` were chosen."""
 
     slot: int
     members: Members
@@ -104,7 +103,8 @@ class ReplicaAdded(msgspec.Struct, array_like=True, frozen=True, tag=196):
 
 
 class ReplicaRemoved(msgspec.Struct, array_like=True, frozen=True, tag=197):
-    """Records that this node has no replica of the group since the membership change at `slot`."""
+    """Records that this node has no replica of the group since the membership change at `slot`. The records
+    of its tombstone follow."""
 
     slot: int
 
@@ -140,8 +140,6 @@ def check_change(old: Members, new: Members, leader: int) -> None:
         raise ChangeRefused("a split is final")
     if len(set(old.voters) ^ set(new.voters)) > 1:
         raise ChangeRefused(f"changing the voters from {old.voters} to {new.voters} is more than one step")
-    if rejoining := set(new.all).intersection(old.former):
-        raise ChangeRefused(f"a former member does not come back: {sorted(rejoining)}")
     if removed := set(old.all + old.former).difference(new.all + new.former):
         raise ChangeRefused(f"a removed node must be listed as a former member: {sorted(removed)}")
 
@@ -167,7 +165,7 @@ def next_step(
     successor = _successor(members, leaving, outgoing, choose) if vacancies > 0 else 0
     others = [node for node in members.learners if node != successor]
     unwanted = [node for node in others if node in leaving] or others[max(0, vacancies - 1) :]
-    if unwanted:  # a removed learner can never return, so it stays as long as there is a place for it
+    if unwanted:  # a learner stays as long as there is a place for it
         return without(members, unwanted[0])
     if not successor:
         return without(members, outgoing) if outgoing and len(members.voters) > 1 else None
@@ -197,10 +195,10 @@ def next_membership_step(
 def _successor(members: Members, leaving: Mapping[int, int], outgoing: int, choose: Callable[[], int]) -> int:
     """Returns the node that replaces `outgoing` (or fills a vacancy, if `outgoing` is 0), or 0 if there is none.
 
-    Prefers the operator's choice unless it is ineligible, as a removed learner is, and then an existing learner.
+    Prefers the operator's choice unless it is ineligible, and then an existing learner.
     """
     wanted = leaving.get(outgoing, 0)
-    if wanted and wanted not in leaving and wanted not in members.voters + members.former:
+    if wanted and wanted not in leaving and wanted not in members.voters:
         return wanted
     learners = [node for node in members.learners if node not in leaving]
     return learners[0] if learners else choose()
@@ -215,7 +213,8 @@ def promoted(members: Members, successor: int, outgoing: int = 0) -> Members:
 
 
 def with_learner(members: Members, node: int) -> Members:
-    return replace(members, learners=(*members.learners, node))
+    former = tuple(each for each in members.former if each != node)
+    return replace(members, learners=(*members.learners, node), former=former)
 
 
 def without(members: Members, outgoing: int) -> Members:

@@ -84,6 +84,14 @@ def timing_for(election_timeout_ms: int) -> Timing:
 
 
 MAX_LAG_ENTRIES = 100  # a peer that lags by at most this many entries can take over the leadership at once
+NO_STORE = -1
+
+
+def has_usable_store(peer: int, deliverable_slot: int, configuration: Configuration) -> bool:
+    """Judges the slot up to which a peer has reported that it can apply entries, or NO_STORE. A learner must have
+    reached the current members. Otherwise the report may come from its previous replica, or a late announcement of its
+    removal could still delete this one."""
+    return deliverable_slot >= (0 if peer in configuration.members.voters else configuration.slot)
 
 
 class NotLeader(Exception):
@@ -188,7 +196,8 @@ class ReplicatedLog(ABC):
 
     @abstractmethod
     def is_caught_up(self, peer: int) -> bool:
-        """Returns whether `peer` is active and lags by at most MAX_LAG_ENTRIES. A new leader does not know that yet."""
+        """Returns whether `peer` is active, has its store, and lags by at most MAX_LAG_ENTRIES. A new leader does not
+        know that yet."""
 
     @property
     @abstractmethod
@@ -237,6 +246,14 @@ class ReplicatedLog(ABC):
     def state_records(self, entries: bool) -> list[Any]:
         """Returns records that replace all older ones in the journal, with or without the entries. The log must be
         fully drained, and these records must be journalled after those of all earlier drains."""
+
+    @abstractmethod
+    def tombstone(self, chosen: LogPosition) -> list[Any] | None:
+        """Returns all that a removed replica must remember: its records after installing a store at `chosen`. A replica
+        that is built from them has only lost that store, so it keeps every promise (decision 026).
+
+        Returns None if the log has later entries that may count, as after the node has been added again.
+        """
 
     @property
     @abstractmethod

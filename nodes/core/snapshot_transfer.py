@@ -132,7 +132,8 @@ class SnapshotReceiver:
         self.received = 0
 
     def matches(self, sender: int, message: SnapshotChunk) -> bool:
-        return (self.sender, self.transfer_id) == (sender, message.transfer_id)
+        """A node numbers its transfers anew when it returns to a group, but it then leads in another epoch."""
+        return (self.sender, self.epoch, self.transfer_id) == (sender, message.epoch, message.transfer_id)
 
     def is_newer_than(self, message: SnapshotChunk) -> bool:
         """Returns whether the chunk belongs to an earlier transfer. An epoch has one leader, whose numbers rise."""

@@ -61,6 +61,7 @@ from nodes.messages import (
     MembersAnnouncement,
     MoveLeaderRequest,
     MoveLeaderResponse,
+    ReannounceRequest,
     SegmentBoundary,
     SplitRequest,
     encode_record,
@@ -268,6 +269,8 @@ class Group:
             self.on_move_leader(message)
         elif kind is SplitRequest:
             self.splitter.on_request()
+        elif kind is ReannounceRequest:
+            self.driver.placement.announce_again(self)
         elif kind is AdminRequest:
             self.driver.placement.on_admin_request(self, message)
         else:
@@ -298,7 +301,7 @@ class Group:
         preferred = self.preferred if self.served_epoch else self.node
         if preferred != self.node:
             is_active = self.log.is_active(preferred)
-            is_caught_up = self.log.is_caught_up(preferred) and not self.transfer.needs_snapshot(preferred)
+            is_caught_up = self.log.is_caught_up(preferred)
             if self.rebalancer.tick(is_active, is_caught_up, self.machine.has_open_txns):
                 self.transfer_leadership(preferred)
         self._is_apply_due = bool(self._unapplied)
@@ -312,7 +315,7 @@ class Group:
         """Switches to a store copied from the leader of `epoch`, and rebuilds the state machine from it."""
         assert not self.served_epoch, "a serving leader must not replace its store"
         assert store.applied > self.delivered_slot, "the new store must have applied more entries"
-        if self.log.needs_snapshot and not self.is_new_child:
+        if self.failure:
             self.driver.events.record(REPLICA_REBUILT, self.node, self.group)
         self.store = store
         self.applied_slot = self.synced_slot = store.applied
@@ -430,6 +433,12 @@ class Group:
         if self.is_new_child:
             return "it is new, and waits for its rows from the split"
         return f"{self._damage or 'its store is lost'}; it waits for a copy of the leader's"
+
+    @property
+    def failure(self) -> str:
+        """Returns `stop_reason`, unless this replica waits for its first store after a split or a return."""
+        is_joining = self.group != SYSTEM_SHARD and self.node in self.driver.placement.members(self.group).learners
+        return self.stopped if (is_joining or self.is_new_child) and not self._damage else self.stop_reason
 
     def fail(self, error: ReplicaStopped) -> None:
         """Stops the replica after an error of its store, and restarts it if the store is damaged."""
@@ -625,11 +634,11 @@ class Driver:
         self.dirty[group] = None
         self.router.add_local(name, lambda: log.leader or self.router.leader_after(name, log.epoch))
 
-    def join(self, code: int, joined: ReplicaAdded) -> None:
-        """Starts an empty replica of a group that has added this node. `joined` is already in the journal."""
+    def join(self, code: int, records: list[Any]) -> None:
+        """Starts an empty replica of a group that has added this node. The `records` are already in the journal."""
         name = ids.group_name(code)
         self.stores.drop(name, None)
-        self.loader.build(name, [joined])
+        self.loader.build(name, records)
         self.log.info("%s: this node has started a replica", name)
 
     def remove_replica(self, code: int) -> None:

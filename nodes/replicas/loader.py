@@ -82,7 +82,11 @@ class ReplicaLoader:
                 if not restarted.log.needs_snapshot:  # the log is complete
                     driver.events.record(REPLICA_REBUILT, driver.node, name)
 
-        driver.in_thread(lambda: driver.stores.quarantine(name), done)
+        def quarantine() -> None:
+            if driver.groups.get(group.code) is group:  # otherwise the store may be that of a later replica
+                driver.stores.quarantine(name)
+
+        driver.in_thread(quarantine, done)
 
 
 def create_system_tables(store: Store) -> None:

@@ -5,13 +5,15 @@ starts a replica, a former member deletes its own, and every node updates its ro
 step by step towards the goals in the membership of `s0` (nodes/core/membership.py).
 
 *Invariants*: a replica is started or deleted only after the journal has recorded that. It starts with an empty store.
+A deleted replica leaves a tombstone, from which the next one starts (decision 026).
 An older membership entry never overrides a newer one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import dropwhile
 from typing import Any
 
 from msgspec.structs import replace
@@ -32,8 +34,15 @@ from nodes.core.membership import (
     next_membership_step,
     next_step,
 )
-from nodes.core.replicated_log import NotLeader
-from nodes.messages import AdminRequest, AdminResponse, MembersAnnouncement, encode_record
+from nodes.core.replicated_log import LogPosition, NotLeader
+from nodes.messages import (
+    AdminRequest,
+    AdminResponse,
+    LogReset,
+    MembersAnnouncement,
+    ReannounceRequest,
+    encode_record,
+)
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.router import initial_configurations, initial_placement
 from txstore.errors import StoreError
@@ -57,6 +66,8 @@ class Placement:
     ) -> None:
         self.driver = driver
         self.removed_at: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
+        self._tombstones: dict[int, list[Any]] = {}  # what the logs of these groups have left behind
+        self._dropping: set[int] = set()  # the groups whose stores are not deleted yet
         self.initial_members = initial_voters
         self._initial_nodes = tuple(initial_nodes)
         self.initial_configs = initial_configurations(initial_voters, self._initial_nodes)
@@ -79,6 +90,7 @@ class Placement:
             last = changes[-1] if changes else None
             if isinstance(last, ReplicaRemoved):
                 self.removed_at[code] = last.slot
+                self._tombstones[code] = _after(last, records[code])
                 self.driver.stores.drop(name, None)  # the node may have stopped before it deleted the store
             elif last is not None or self.driver.node in initial.members.all:
                 yield name
@@ -97,8 +109,18 @@ class Placement:
 
     def records(self) -> list[bytes]:
         """Returns the records that the journal must keep for groups that this node has left or is joining."""
-        removed = [encode_record((code, ReplicaRemoved(slot))) for code, slot in self.removed_at.items()]
-        return removed + [encode_record((code, joined)) for code, joined in self._joining.items()]
+        return [record for code in {**self.removed_at, **self._joining} for record in self._records_of(code)]
+
+    def _records_of(self, code: int) -> list[bytes]:
+        change = self._joining.get(code) or ReplicaRemoved(self.removed_at[code])
+        return [encode_record((code, each)) for each in (LogReset(), change, *self._tombstones.get(code, ()))]
+
+    def _persist(self, code: int, callback: Callable[[], None]) -> None:
+        """Journals that this node joins or has left a group. The records of one turn become durable together."""
+        *first, last = self._records_of(code)
+        for record in first:
+            self.driver.persist(record)
+        self.driver.persist(last, callback)
 
     def nodes(self) -> tuple[int, ...]:
         """Returns all nodes of the cluster."""
@@ -237,7 +259,9 @@ class Placement:
 
     def _announce(self, group: Replica) -> None:
         """Sends the members to all nodes, including former members, which have to delete their replicas."""
-        message = MembersAnnouncement(*group.configuration, self.membership_slot, group.served_epoch, group.node)
+        message = MembersAnnouncement(
+            *group.configuration, self.membership_slot, group.served_epoch, group.node, group.applied_slot
+        )
         self._announced[group.group] = message.version
         self._remember(group.group, message)
         for node in dict.fromkeys((*self.nodes(), *group.configuration.members.former)):
@@ -246,7 +270,8 @@ class Placement:
 
     def _remember(self, name: str, message: MembersAnnouncement) -> MembersAnnouncement:
         """Keeps and returns the group's newest announcement."""
-        if name not in self._announcements or self._announcements[name].version < message.version:
+        known = self._announcements.get(name)
+        if known is None or (known.version, known.applied_slot) < (message.version, message.applied_slot):
             self._announcements[name] = message
             self.driver.router.on_leader(name, message.epoch, message.leader)
         return self._announcements[name]
@@ -262,21 +287,35 @@ class Placement:
         if group is None and is_member and message.slot > self.removed_at.get(code, 0):
             self._begin(code, message)
         elif group is not None and not is_member and group.configuration.slot <= message.slot:
-            self._leave(group, message.slot)  # a removal is final, even if an unchosen entry still names this node
+            self._on_left_out(group, message)
+
+    def _on_left_out(self, group: Replica, message: MembersAnnouncement) -> None:
+        """Deletes the replica, unless the announcement is so old that this node may have been added again."""
+        tombstone = group.log.tombstone(LogPosition(message.applied_slot, message.epoch))
+        if tombstone is None:
+            for node in message.members.voters:
+                self.driver.send(node, group.group, ReannounceRequest())
+        else:
+            self._tombstones[group.code] = tombstone
+            self._leave(group, message.slot)
+
+    def announce_again(self, group: Replica) -> None:
+        self._announced.pop(group.group, None)
 
     def _begin(self, code: int, message: MembersAnnouncement) -> None:
-        if code in self._joining:
+        if code in self._joining or code in self._dropping:
             return
         joined = self._joining[code] = ReplicaAdded(message.slot, message.members)
 
         def durable() -> None:
             del self._joining[code]
+            self.removed_at.pop(code, None)
             if code not in self.driver.groups:
-                self.driver.join(code, joined)
+                self.driver.join(code, [joined, *self._tombstones.pop(code, ())])
             if code in self.membership.deleted:
                 self._delete(code)
 
-        self.driver.persist(encode_record((code, joined)), durable)
+        self._persist(code, durable)
 
     def _leave(self, group: Replica, slot: int) -> None:
         driver, store = self.driver, group.store
@@ -285,11 +324,12 @@ class Placement:
         group.transfer.close()
         driver.remove_replica(group.code)
         self.removed_at[group.code] = slot
-        drop = driver.stores.drop
-        driver.persist(
-            encode_record((group.code, ReplicaRemoved(slot))),
-            lambda: driver.in_thread(lambda: drop(group.group, store), lambda _, error: None),
-        )
+        self._dropping.add(group.code)
+
+        def dropped(_: Any, error: BaseException | None) -> None:
+            self._dropping.discard(group.code)  # after an error, the next replica or the next start deletes the rest
+
+        self._persist(group.code, lambda: driver.in_thread(lambda: driver.stores.drop(group.group, store), dropped))
 
     # -- changing members
 
@@ -371,7 +411,7 @@ class Placement:
     def _choose(self, members: Members) -> int:
         """Returns the eligible node with the fewest replicas, or 0. Prefers reachable nodes, but waits for an
         unreachable one rather than leaving the group with fewer replicas for good."""
-        taken = set(members.all + members.former) | set(self.membership.leaving)
+        taken = set(members.all) | set(self.membership.leaving)
         free = [node for node in self.nodes() if node not in taken]
         return min(free, key=lambda node: (not self._is_reachable(node), self._replicas_at(node), node), default=0)
 
@@ -380,6 +420,10 @@ class Placement:
 
     def _replicas_at(self, node: int) -> int:
         return sum(node in config.members.all for config in self._configs.values())
+
+
+def _after(record: Any, records: Iterable[Any]) -> list[Any]:
+    return list(dropwhile(lambda each: each is not record, records))[1:]
 
 
 def describe_members(members: Members) -> str:

@@ -114,7 +114,7 @@ def _of_replica(group: Group) -> list[Sample]:
     log, path = group.log, group.store.path
     found = [
         sample("txstore_replica_is_leader", int(group.served_epoch != 0)),
-        sample("txstore_replica_is_stopped", int(bool(group.stop_reason))),
+        sample("txstore_replica_is_stopped", int(bool(group.failure))),
         sample("txstore_replica_epoch", log.epoch),
         sample("txstore_replica_elections_won_total", group.elections_won),
         sample("txstore_replica_stores_received_total", group.transfer.installed),

@@ -100,14 +100,14 @@ def _of_group(group: Group) -> Status:
     role = "leader" if group.served_epoch else "candidate" if log.is_leader else "follower"
     replica = {
         "node": group.node,
-        "role": "stopped" if group.stop_reason else role,
+        "role": "stopped" if group.failure else role,
         "applied_slot": group.applied_slot,
         "chosen_slot": log.chosen_slot,
         "last_slot": log.last_slot,
         "lag": max(0, log.chosen_slot - group.applied_slot),
         "first_slot": log.first_slot,
         "stores_taken_over": group.transfer.installed,
-        "stopped": group.stop_reason,
+        "stopped": group.failure,
     }
     return {
         "group": group.group,

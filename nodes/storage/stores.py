@@ -102,7 +102,9 @@ class SqliteStores:
             store.close()
         for path in self._directory.glob(f"{group}.*"):
             path.unlink(missing_ok=True)
-        self._numbers.pop(group, None)
+        if group in self._numbers:
+            self._numbers[group] += 1
+            FileSystem().sync_directory(self._directory)  # a later replica must not find this store after a crash
 
     def close(self) -> None:
         for store in self._open:

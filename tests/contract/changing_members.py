@@ -1,7 +1,7 @@
 """Adds constant membership changes to a random schedule.
 
 Nodes join as learners, become voters and are removed, while leaders crash. A removed node learns of its removal from a
-serving leader, at once or much later, and deletes its state.
+serving leader, at once or much later, and keeps only a tombstone. It may return, also before it has learnt that.
 *Left out*: steps that the driver never takes, such as promoting a learner that has not caught up.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from nodes.core.membership import ChangeRefused, Members, ReplicaAdded, promoted, with_learner, without
-from nodes.core.replicated_log import NotLeader, ReplicatedLog
+from nodes.core.replicated_log import LogPosition, NotLeader, ReplicatedLog
 from tests.contract.log_cluster import LogCluster
 from tests.contract.random_schedule import SMALL, RandomSchedule, Timing
 
@@ -19,7 +19,7 @@ class ChangingMembers(RandomSchedule):
     def __init__(self, core: type[ReplicatedLog], seed: int) -> None:
         super().__init__(core, seed)
         initial_nodes = tuple(range(1, self.rng.choice((1, 2, 3, 3, 4, 5)) + 1))
-        spares = tuple(range(len(initial_nodes) + 1, 11))
+        spares = tuple(range(len(initial_nodes) + 1, self.rng.choice((len(initial_nodes) + 2, 11))))  # few must return
         timing = self.rng.choice((Timing(), SMALL))
         self.cluster = LogCluster(
             core, initial_nodes, seed, timing, preferred=self.rng.choice((None, 1)), spares=spares
@@ -27,8 +27,8 @@ class ChangingMembers(RandomSchedule):
         self.absent = set(spares)
         self.left_at = dict.fromkeys(self.cluster.nodes, 0)  # the slot at which each node left
         self.joined = dict.fromkeys(self.cluster.nodes, 0)
-        self.announcements: list[tuple[int, ReplicaAdded]] = []
-        self.changed = self.joins = 0
+        self.announcements: list[tuple[int, ReplicaAdded, LogPosition]] = []
+        self.changed = self.returns = 0
         self.actions |= {self.change: 15, self.announce: 3, self.deliver_announcement: 20}
 
     # -- membership changes
@@ -46,7 +46,7 @@ class ChangingMembers(RandomSchedule):
 
     def _step(self, leader: int, members: Members) -> Members | None:
         caught_up = [node for node in members.learners if self.cluster[leader].is_caught_up(node)]
-        others = [node for node in self.cluster.nodes if node not in members.all + members.former]
+        others = [node for node in self.cluster.nodes if node not in members.all]
         action = self.rng.choice(("learn", "vote", "vote", "leave"))
         if action == "learn" and others:
             return with_learner(members, self.rng.choice(others))
@@ -59,23 +59,28 @@ class ChangingMembers(RandomSchedule):
         """Lets each serving leader announce the members. The announcements arrive after any delay."""
         for leader in self.cluster.leaders():
             if (joined := self.cluster.join_record(leader)) is not None:
-                self.announcements += [(node, joined) for node in self.cluster.nodes]
+                self.announcements += [
+                    (node, joined, self.cluster.members[leader].position) for node in self.cluster.nodes
+                ]
 
     def deliver_announcement(self) -> None:
         if self.announcements:
             self._on_announcement(*self.announcements.pop(self.rng.randrange(len(self.announcements))))
 
-    def _on_announcement(self, node: int, announcement: ReplicaAdded) -> None:
+    def _on_announcement(self, node: int, announcement: ReplicaAdded, applied: LogPosition) -> None:
         if node in self.absent:
             if node in announcement.members.all and announcement.slot > self.left_at[node]:
                 self.absent.discard(node)
                 self.joined[node] = announcement.slot
                 self.cluster.join(node, announcement)
-                self.joins += 1
+                self.returns += self.left_at[node] > 0
         elif node not in announcement.members.all and self._config_slot(node) <= announcement.slot:
+            self._leave(node, announcement.slot, applied)
+
+    def _leave(self, node: int, slot: int, applied: LogPosition) -> None:
+        if node in self.cluster.up() and self.cluster.leave(node, applied):
             self.absent.add(node)
-            self.left_at[node] = announcement.slot
-            self.cluster.leave(node)
+            self.left_at[node] = slot
 
     def _config_slot(self, node: int) -> int:
         """Returns the slot of the node's newest chosen members, ignoring unchosen entries in its log."""
@@ -89,6 +94,14 @@ class ChangingMembers(RandomSchedule):
         ]  # fmt: skip
         if down:
             self.cluster.start(self.rng.choice(down))
+
+    def lose_store(self) -> None:
+        """Spares a node that has entries which no other voter has. Its group would have to wait for good."""
+        cluster, node = self.cluster, self.cluster.nodes[-1]
+        if node in cluster.up():
+            others = set(cluster[node].configuration.members.voters) - {node}
+            if any(cluster.members[other].stored >= cluster[node].last_slot for other in others):
+                super().lose_store()
 
     def stall_disk(self) -> None:
         self.cluster.stall_disk(self.rng.choice(sorted(set(self.cluster.nodes) - self.absent)))
@@ -113,8 +126,8 @@ class ChangingMembers(RandomSchedule):
     def _has_converged(self) -> bool:
         self.announcements.clear()
         self.announce()
-        for node, announcement in self.announcements:
-            self._on_announcement(node, announcement)
+        for announcement in self.announcements:
+            self._on_announcement(*announcement)
         members = self.cluster.members
         present = [node for node in self.cluster.nodes if node not in self.absent]
         return all(members[node].data[-1:] == [b"the end"] for node in present)

@@ -156,17 +156,19 @@ class LogCluster:
         return ReplicaAdded(*config) if config is not None and is_announced else None
 
     def join(self, node: int, joined: ReplicaAdded) -> None:
-        """Starts an empty replica from an invitation."""
-        member = self.members[node]
-        member.applied, member.stored = [], 0
-        member.journal, member.durable_epoch = [msgspec.msgpack.encode(joined)], 0
+        """Starts an empty replica from an invitation, and from the node's tombstone if it has one."""
+        self.members[node].journal.insert(0, msgspec.msgpack.encode(joined))
         self.start(node)
 
-    def leave(self, node: int) -> None:
-        """Deletes the node's replica and all its state."""
+    def leave(self, node: int, announced: LogPosition) -> bool:
+        """Replaces the node's replica by its tombstone, unless the announcement is too old for that."""
+        tombstone = self[node].tombstone(announced)
+        if tombstone is None:
+            return False
         self.crash(node)
         member = self.members[node]
-        member.journal, member.applied, member.stored = [], [], 0
+        member.journal, member.applied, member.stored = list(map(msgspec.msgpack.encode, tombstone)), [], 0
+        return True
 
     def up(self) -> list[int]:
         return [node for node in self.nodes if self.members[node].core is not None]

@@ -144,13 +144,6 @@ def test_an_unsafe_change_is_refused(cluster: LogCluster, wanted: Members) -> No
     assert cluster[1].last_slot == before
 
 
-def test_a_removed_node_cannot_rejoin(cluster: LogCluster) -> None:
-    reconfigure(cluster, 1, without(members(cluster, 1), 3))
-    cluster.run_until(lambda: cluster[1].is_config_stable)
-    with pytest.raises(ChangeRefused):
-        cluster[1].reconfigure(with_learner(members(cluster, 1), 3), cluster[1].epoch)
-
-
 def test_a_follower_cannot_change_the_members(cluster: LogCluster) -> None:
     with pytest.raises(NotLeader):
         cluster[2].reconfigure(with_learner(members(cluster, 2), 4), cluster[2].epoch)
@@ -228,7 +221,7 @@ def test_a_removed_node_is_not_needed_once_the_change_is_settled(cluster: LogClu
     """One of two voters is removed and leaves. The other restarts from its durable state and continues alone."""
     reconfigure(cluster, 1, without(members(cluster, 1), 3))
     cluster.run_until(lambda: cluster[1].is_config_stable)
-    cluster.leave(3)
+    assert cluster.leave(3, cluster.members[1].position)
     cluster.stall_disk(1)
     slot = reconfigure(cluster, 1, without(members(cluster, 1), 2))
     waiting = cluster.members[1].unsynced
@@ -237,7 +230,7 @@ def test_a_removed_node_is_not_needed_once_the_change_is_settled(cluster: LogClu
             cluster.sync(1, 1)
         cluster.deliver_all()
     if cluster[1].configuration.members.voters == (1,) and cluster[1].is_config_stable:
-        cluster.leave(2)
+        cluster.crash(2)
     cluster.restart(1)
     cluster.members[1].is_disk_stalled = False
     cluster.run_until(lambda: bool(cluster.leaders()), 400)

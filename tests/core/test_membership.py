@@ -77,7 +77,7 @@ def test_s0_fills_a_vacancy_from_its_learners() -> None:
 def test_a_successor_that_is_leaving_or_already_votes_is_skipped() -> None:
     assert step(Members((1, 2, 3)), {3: 4, 4: 0}, chosen=5) == Members((1, 2, 3), (5,))
     assert step(Members((1, 2, 3)), {3: 2}, chosen=5) == Members((1, 2, 3), (5,))
-    assert step(Members((1, 2, 3), (), (4,)), {3: 4}, chosen=5) == Members((1, 2, 3), (5,), (4,))
+    assert step(Members((1, 2, 3), (), (4,)), {3: 4}, chosen=5) == Members((1, 2, 3), (4,))
     assert step(Members((1, 2, 3), (4,)), {3: 4, 4: 0}) == Members((1, 2, 3), (), (4,))
     assert step(Members((1, 2, 3), (4,)), {}) == Members((1, 2, 3), (), (4,))  # the learner is no longer needed
 
@@ -121,7 +121,6 @@ def test_a_voter_of_s0_is_replaced_before_it_leaves() -> None:
         (Members((1, 3), (), (2,)), 2, "n2 leads, and has to hand over"),
         (Members((1, 2, 3, 3)), 1, "need a voter and must be distinct"),
         (Members((1, 4, 2), (), (3,)), 1, "more than one step"),
-        (with_learner(Members((1, 2, 3), (), (9,)), 9), 1, "does not come back"),
         (Members((1, 2)), 1, "must be listed as a former member"),
     ],
 )
@@ -136,6 +135,7 @@ def test_members_survive_the_journal() -> None:
     assert (members.quorum, members.others(1)) == (2, (2, 4))
     assert promoted(members, 4, 1).all == (4, 1, 2)
     assert without(members, 4).former == (3, 4)
+    assert with_learner(members, 3).former == ()
 
 
 class GroupModel:
@@ -158,7 +158,7 @@ class GroupModel:
             self.leaving[outgoing] = self.rng.choice((0, *staying))
 
     def choose(self) -> int:
-        taken = {*self.members.all, *self.members.former, *self.leaving}
+        taken = {*self.members.all, *self.leaving}
         return next((node for node in self.nodes if node not in taken), 0)
 
     def elect(self) -> None:

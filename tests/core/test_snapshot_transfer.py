@@ -122,3 +122,9 @@ def test_the_store_arrives_intact_despite_any_fault(seed: int, offset: int) -> N
             in_flight.append(ChunkAck(TRANSFER_ID, receiver.received))
     assert sender.is_done
     assert receiver is None or not receiver.is_complete or bytes(written) == content
+
+
+def test_the_same_number_in_another_epoch_is_another_transfer() -> None:
+    receiver = SnapshotReceiver(1, chunk(0))
+    assert receiver.matches(1, chunk(10))
+    assert not receiver.matches(1, chunk(10, epoch=EPOCH - 1))

@@ -77,7 +77,11 @@ def test_a_removed_replica_leaves_despite_unchosen_members_in_its_log(monkeypatc
     """Its log has a later configuration from a deposed leader. The replica stays only if it knows that is chosen."""
     initial_voters = {SYSTEM_SHARD: (1, 2, 3), "s1": (1, 2, 3)}
     later = Configuration(29, with_learner(Members((1, 2, 3)), 4))
-    group = SimpleNamespace(log=SimpleNamespace(configuration=later), configuration=initial_configuration(1, 2, 3))
+    group = SimpleNamespace(
+        log=SimpleNamespace(configuration=later, tombstone=lambda applied: []),
+        code=1,
+        configuration=initial_configuration(1, 2, 3),
+    )
     driver = SimpleNamespace(
         node=2,
         now=0,

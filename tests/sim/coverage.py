@@ -305,7 +305,7 @@ _before(RaftLog, "truncate")(lambda self, slot: _if(slot <= self.last_slot, "con
 _after(Acceptor, "page")(lambda self, result, from_slot: _if(result[1], "phase 1 in pages"))
 _after(LeaderRebalancer, "tick")(lambda self, result, *rest: _if(result, "group given back to its preferred leader"))
 _before(LeaderRebalancer, "begin")(lambda self, was_transferred: _if(was_transferred, "leadership transferred"))
-_before(Driver, "join")(lambda self, code, joined: iter(["replica begun by a new member"]))
+_before(Driver, "join")(lambda self, code, records: iter(["replica begun by a new member"]))
 _before(ReplicaLoader, "rebuild")(lambda self, group: iter(["replica begun again without its store"]))
 _before(Placement, "_leave")(lambda self, group, slot: iter(["replica removed"]))
 

@@ -182,3 +182,13 @@ def test_a_copy_that_cannot_be_opened_for_now_leaves_the_store_as_it_is(tmp_path
     assert stores.open("s1").applied == 1
     assert {path.name for path in tmp_path.iterdir()} <= {"s1.1.db", "s1.1.db-wal", "s1.1.db-shm"}
     stores.close()
+
+
+def test_a_later_replica_gets_an_empty_store_at_a_path_that_no_worker_has_open(tmp_path: Path) -> None:
+    stores = open_stores(tmp_path)
+    old = stores.open("s1")
+    fill(old, 1)
+    stores.drop("s1", old)
+    new = stores.open("s1")
+    assert (new.applied, names(tmp_path)) == (0, ["s1.2.db"])
+    stores.close()

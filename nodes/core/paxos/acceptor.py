@@ -135,6 +135,14 @@ class Acceptor:
             records += [AcceptRecord(self.ballots[slot], [self.entries[slot]]) for slot in sorted(self.ballots)]
         return [*records, ChosenRecord(self.chosen)]
 
+    def tombstone(self, chosen: LogPosition) -> list[Record] | None:
+        """Later slots that were accepted under a ballot below `chosen.epoch` may be forgotten: the phase 1 of that
+        epoch has shown that no lower ballot can choose them."""
+        later_ballots = [ballot for slot, ballot in self.ballots.items() if slot > chosen.slot]
+        if self.chosen > chosen.slot or any(ballot >= chosen.epoch for ballot in later_ballots):
+            return None
+        return [PromiseRecord(max(self.promised, chosen.epoch)), Trimmed(chosen.slot, chosen.epoch)]
+
     # -- reading entries
     def proposals(self, from_slot: int) -> Iterator[Proposal]:
         """Yields the accepted and chosen entries from `from_slot` on, in slot order."""

@@ -16,7 +16,7 @@ from nodes.core.membership import ChangeRefused, Configuration, Members, check_c
 from nodes.core.paxos.acceptor import ENTRY_OVERHEAD, Acceptor
 from nodes.core.paxos.messages import Accept
 from nodes.core.read_index import ReadIndexQueue
-from nodes.core.replicated_log import MAX_LAG_ENTRIES, Timing
+from nodes.core.replicated_log import MAX_LAG_ENTRIES, NO_STORE, Timing, has_usable_store
 
 
 class PeerProgress:
@@ -24,7 +24,7 @@ class PeerProgress:
 
     __slots__ = (
         "_last_range", "accepted", "durable_slot", "idle_ticks", "inflight", "inflight_bytes", "known_slot",
-        "needs_snapshot", "next_slot", "ranges", "round", "stalled_ticks",
+        "deliverable_slot", "needs_snapshot", "next_slot", "ranges", "round", "stalled_ticks",
     )  # fmt: skip
 
     def __init__(self, chosen: int) -> None:
@@ -37,6 +37,7 @@ class PeerProgress:
         self.idle_ticks = 0
         self.round = 0
         self.needs_snapshot = False  # the peer asked for entries that the leader has trimmed
+        self.deliverable_slot = NO_STORE  # the peer reports this when it answers a heartbeat
         self.durable_slot = 0  # the peer holds all entries up to this slot
         self.known_slot = 0  # the peer durably knows that the membership changes up to this slot are chosen
         self._last_range = (0, 0)  # its latest accepted range without gaps, which may later extend `durable_slot`
@@ -151,8 +152,9 @@ class Leader:
         return values[self._quorum - 1]
 
     def is_caught_up(self, node: int, last_slot: int) -> bool:
-        """Returns whether the peer was heard recently and lags by at most MAX_LAG_ENTRIES."""
-        return self.is_active(node) and self.peers[node].durable_slot >= max(1, last_slot - MAX_LAG_ENTRIES)
+        """Returns whether the peer was heard recently, has its store, and lags by at most MAX_LAG_ENTRIES."""
+        has_entries = self.is_active(node) and self.peers[node].durable_slot >= max(1, last_slot - MAX_LAG_ENTRIES)
+        return has_entries and has_usable_store(node, self.peers[node].deliverable_slot, self._configurations[-1])
 
     def is_active(self, node: int) -> bool:
         return node in self.peers and self.peers[node].idle_ticks <= self._timing.election_min

@@ -92,6 +92,7 @@ class HeartbeatReply(msgspec.Struct, array_like=True, frozen=True, tag=157):
     round: int
     clock_ms: int
     chosen: int
+    deliverable_slot: int = 0  # see `has_usable_store`
 
 
 class Nack(msgspec.Struct, array_like=True, frozen=True, tag=158):

@@ -40,7 +40,7 @@ from nodes.core.paxos.messages import (
     Promise,
     TakeOver,
 )
-from nodes.core.replicated_log import START, LogEffects, LogPosition, NotLeader, ReplicatedLog, Timing
+from nodes.core.replicated_log import NO_STORE, START, LogEffects, LogPosition, NotLeader, ReplicatedLog, Timing
 from txstore.protocol.ids import MAX_NODE
 
 FAST_ELECTION_TICKS = (
@@ -264,6 +264,9 @@ class PaxosReplica(ReplicatedLog):
 
     def state_records(self, entries: bool) -> list[Any]:
         return list[Any](self._acceptor.state_records(entries))
+
+    def tombstone(self, chosen: LogPosition) -> list[Any] | None:
+        return self._acceptor.tombstone(chosen)
 
     @property
     def majority_clock_ms(self) -> int:
@@ -490,7 +493,8 @@ class PaxosReplica(ReplicatedLog):
         node's own heartbeat tick, or for the next heartbeat if this node is slower than its leader."""
         self._pending_heartbeat, self._last_acked = None, (heartbeat.ballot, heartbeat.round)
         clock_ms, chosen = self._clocks_ms[self._me], self._learner.deliverable()
-        self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._last_acked, clock_ms, chosen))
+        deliverable_slot = NO_STORE if self.needs_snapshot else chosen
+        self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._last_acked, clock_ms, chosen, deliverable_slot))
 
     def _on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
         self._clocks_ms[sender] = max(self._clocks_ms.get(sender, 0), message.clock_ms)
@@ -500,6 +504,7 @@ class PaxosReplica(ReplicatedLog):
             return
         peer.idle_ticks = 0
         peer.round = max(peer.round, message.round)
+        peer.deliverable_slot = message.deliverable_slot
         peer.on_stored(message.chosen)
         peer.known_slot = max(peer.known_slot, message.chosen)
         peer.needs_snapshot = peer.needs_snapshot and message.chosen < self._acceptor.first_slot - 1

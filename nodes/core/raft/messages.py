@@ -100,6 +100,7 @@ class HeartbeatReply(msgspec.Struct, array_like=True, tag=108, frozen=True):
     term: int
     round: int
     clock_ms: int
+    deliverable_slot: int = 0  # see `has_usable_store`
 
 
 class TimeoutNow(msgspec.Struct, array_like=True, tag=109, frozen=True):

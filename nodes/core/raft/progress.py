@@ -11,17 +11,20 @@ from __future__ import annotations
 
 from collections import deque
 
+from nodes.core.replicated_log import NO_STORE
+
 
 class Progress:
     """All times are in the leader's ticks."""
 
     __slots__ = ("match_slot", "next_slot", "needs_snapshot", "probing", "probe_sent", "inflight_bytes", "_inflight",
-                 "sent_at", "last_contact", "round")  # fmt: skip
+                 "sent_at", "last_contact", "round", "deliverable_slot")  # fmt: skip
 
     def __init__(self, next_slot: int, now: int) -> None:
         self.match_slot = 0
         self.next_slot = next_slot
         self.needs_snapshot = False  # The follower's log ends before the leader's begins.
+        self.deliverable_slot = NO_STORE  # The follower reports this when it answers a heartbeat.
         self.probing = True
         self.probe_sent = False  # A probe is outstanding. Its answer or a timeout triggers the next one.
         self.inflight_bytes = 0

@@ -40,7 +40,17 @@ from nodes.core.raft.messages import (
 from nodes.core.raft.outbox import RaftOutbox
 from nodes.core.raft.progress import Progress
 from nodes.core.read_index import ReadIndexQueue
-from nodes.core.replicated_log import MAX_LAG_ENTRIES, START, LogEffects, LogPosition, NotLeader, ReplicatedLog, Timing
+from nodes.core.replicated_log import (
+    MAX_LAG_ENTRIES,
+    NO_STORE,
+    START,
+    LogEffects,
+    LogPosition,
+    NotLeader,
+    ReplicatedLog,
+    Timing,
+    has_usable_store,
+)
 from txstore.errors import Corrupt
 
 _NONE = -1
@@ -341,6 +351,12 @@ class RaftReplica(ReplicatedLog):
         retained = self.log.between(self.log.first_slot, self.log.last_slot)
         return [*records, LogSuffix(retained)] if entries and retained else records
 
+    def tombstone(self, chosen: LogPosition) -> list[Any] | None:
+        if (self.log.last_epoch, self.log.last_slot) > (chosen.epoch, chosen.slot):
+            return None
+        state = HardState(self.term, self.vote) if self.term >= chosen.epoch else HardState(chosen.epoch, NO_VOTE)
+        return [state, Compacted(chosen.slot, chosen.epoch)]
+
     @property
     def majority_clock_ms(self) -> int:
         clocks, me = self._clocks, self.me
@@ -570,7 +586,9 @@ class Follower(Role):
         if leader is None:
             return
         if self._is_reply_due:
-            replica.outbox.reply(leader, HeartbeatReply(replica.term, self._pending_round, replica.clock_ms))
+            slot = NO_STORE if replica.needs_snapshot else replica.deliverable_slot
+            reply = HeartbeatReply(replica.term, self._pending_round, replica.clock_ms, slot)
+            replica.outbox.reply(leader, reply)
             self._acked_round, self._pending_round, self._is_reply_due = self._pending_round, _NONE, False
         if self._matched_slot != _NONE:
             replica.outbox.sends_after_sync.append((leader, Appended(replica.term, self._matched_slot)))
@@ -881,6 +899,7 @@ class Leader(Role):
         progress = self.peers[sender]
         progress.last_contact = self.replica.now
         progress.round = max(progress.round, message.round)
+        progress.deliverable_slot = message.deliverable_slot
         self.replica.record_clock(sender, message.clock_ms)
 
     def on_declined(self, sender: int, message: TransferDeclined) -> None:
@@ -968,7 +987,8 @@ class Leader(Role):
     def is_caught_up(self, peer: int) -> bool:
         # A peer that has not answered yet is not caught up.
         min_slot = max(1, self.replica.log.last_slot - MAX_LAG_ENTRIES)
-        return self.is_active(peer) and self.peers[peer].match_slot >= min_slot
+        has_entries = self.is_active(peer) and self.peers[peer].match_slot >= min_slot
+        return has_entries and has_usable_store(peer, self.peers[peer].deliverable_slot, self.replica.configuration)
 
     def is_active(self, peer: int) -> bool:
         return peer in self.peers and self._is_active(self.peers[peer])

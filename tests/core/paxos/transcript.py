@@ -31,7 +31,7 @@ from nodes.core.replicated_log import LogEffects, NotLeader, Timing
 from tests.contract.log_cluster import Envelope, LogCluster
 
 BALLOTS = ("ballot", "promised")
-HIDDEN = ("attempt", "clock_ms")  # these fields depend on chance and time
+HIDDEN = ("attempt", "clock_ms", "deliverable_slot")  # these fields depend on chance and time, or repeat another one
 
 
 def show_ballot(ballot: int) -> str:

@@ -76,6 +76,7 @@ def show_message(message: Any) -> str:
         if name in fields:
             fields[name] = "yes" if fields[name] else "no"
     fields.pop("clock_ms", None)
+    fields.pop("deliverable_slot", None)
     if "vote" in fields:
         fields["vote"] = show_node(fields["vote"] or None)
     tokens = " ".join(f"{name}={value}" for name, value in fields.items())
