@@ -21,6 +21,7 @@ SCHEMA = """CREATE EXTENSION citext
 CREATE FUNCTION helper(a text) RETURNS text IMMUTABLE SECURITY DEFINER RETURN a
 CREATE FUNCTION folded(a text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT public.helper(a::public.citext)'
 CREATE TABLE words (word text)
+CREATE PROCEDURE wipe(a int, OUT b int) SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM public.words RETURNING a'
 CREATE FUNCTION put() RETURNS void BEGIN ATOMIC END
 ALTER TABLE words ADD CONSTRAINT once UNIQUE (word)
 CREATE OR REPLACE FUNCTION put() RETURNS void BEGIN ATOMIC \
@@ -51,6 +52,8 @@ def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_pa
     assert restore_from(client, archive, Target(database="one"), "two") == (2, 2)
     for each in (one, client.in_database("two")):
         assert each.execute("SELECT has_function_privilege('public', 'helper(text)', 'EXECUTE')").rows == [[False]]
+    may_wipe = "SELECT has_function_privilege('public', 'wipe(int)', 'EXECUTE')"
+    assert client.in_database("two").execute(may_wipe).rows == [[False]]
 
 
 def test_the_temporary_schemas_of_a_renamed_database_are_swept(client):

@@ -17,7 +17,7 @@ from txstore.server.backups.archive import BackupError
 
 RESERVED_PREFIX, STAGED_PREFIX = "txstore_", "#"
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
-FUNCTION, TRIGGER = "function", "trigger"
+FUNCTION, PROCEDURE, TRIGGER = "function", "procedure", "trigger"
 PUBLIC_SCHEMA = "public."
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
 _INTERNAL_TABLES = (
@@ -91,10 +91,10 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
 
 
 def closed_to_public(each: SchemaObject) -> SchemaObject:
-    """A SECURITY DEFINER function that is restored without its owner runs as `postgres`, so PUBLIC must not call it."""
-    if each.kind != FUNCTION or "SECURITY DEFINER" not in each.script:
+    """A SECURITY DEFINER routine that is restored without its owner runs as `postgres`, so PUBLIC must not call it."""
+    if each.kind not in (FUNCTION, PROCEDURE) or "SECURITY DEFINER" not in each.script:
         return each
-    return replace(each, script=f"{each.script}; REVOKE ALL ON FUNCTION {each.sql_name} FROM PUBLIC")
+    return replace(each, script=f"{each.script}; REVOKE ALL ON ROUTINE {each.sql_name} FROM PUBLIC")
 
 
 def catalog_after(
