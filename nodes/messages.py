@@ -31,11 +31,13 @@ GATEWAY_CODE = 0xFFFF
 NODE_CODE = 0xFFFE
 
 
-class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=69):
-    """Marks a journal as having the formats of version 0.3.0. A peer that lacks this message is older than that.
+class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=290):
+    """Marks a journal as having the formats of version 0.4.0. Older code does not know the tag, so it refuses the data.
+    Otherwise it would serve a shard that has split."""
 
-    Early builds of 0.3.0 counted the steps of their upgrade in `step`, of which 2 was the last.
-    """
+
+class PreviousFormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=69):
+    """Marks a journal of version 0.3.0, which this version opens in place."""
 
     step: int = 2
 
@@ -300,7 +302,7 @@ NodeRpc = (
     | NodeMetricsRequest | NodeMetricsResponse | MoveLeaderRequest | MoveLeaderResponse | MembersAnnouncement
     | ReannounceRequest
     | AdminRequest | AdminResponse | ForwardRequest | ForwardResponse | GatewayStatusRequest | GatewayStatusResponse
-    | WorkloadRequest | WorkloadResponse | LockWaited | FormatMarker | SpoolRequest | SpoolResponse | SplitRequest
+    | WorkloadRequest | WorkloadResponse | LockWaited | SpoolRequest | SpoolResponse | SplitRequest
 )  # fmt: skip
 NodeMessage = (
     raft.Message
@@ -314,7 +316,7 @@ NodeMessage = (
 )
 Record = (
     raft.Record | paxos.Record | bootstrap.Record | SegmentBoundaries | LogReset | ReplicaRemoved | FormatMarker
-    | RecoveryPoint
+    | PreviousFormatMarker | RecoveryPoint
 )  # fmt: skip
 
 LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing.get_args(paxos.Message))

@@ -1,9 +1,9 @@
 """Builds the status of a node, and merges those of all nodes into the *wide* status, as plain dictionaries.
 
-    {"node": 1, "cluster_id": "9f…", "boot": 3, "ready": true, "upgraded": true, "clock_ms": 17…,
+    {"node": 1, "cluster_id": "9f…", "boot": 3, "ready": true, "clock_ms": 17…,
      "waiting": [[4, "127.0.0.1:7104", "5c…"]], "leaving": [[2, 4]], "gone": [],
      "nodes": [{"node": 1, "name": "n1", "address": "127.0.0.1:7101", "up": true, "error": "", "since_ms": 17…,
-                "version": "0.3.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0,
+                "version": "0.4.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0,
                 "postgres": {"icu": "153.128.46", "libc": "2.36", "extensions": "citext hstore"}}],
      "groups": [{"group": "s1", "kind": "shard", "leader": 2, "epoch": 7, "members": [2, 3, 1], "learners": [],
                  "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000,
@@ -22,7 +22,6 @@ Only a wide status has `nodes`, other nodes' groups, `per_second` (second, commi
 - `nodes` omits waiting and gone nodes. `since_ms` is when a node connected or, if it is down, was last heard. `boot`
   counts its starts. `refusal` says why its disk makes it refuse writes. `clock_ahead_ms` is its clock's offset from the
   answering node's, accurate to half a round trip. The last seven fields are null for a node that is down.
-- `upgraded` is always true. The SQL servers of early builds of 0.3.0 wait for it.
 - `waiting` has the number, address and incarnation of each node that asks to join. `leaving` pairs a node with its
   successor, or with 0 for any node with room.
 - A group's `leader` is null until it has applied its own first entry. `members` are the voters. `compared_ago_ms` is

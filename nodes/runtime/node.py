@@ -31,7 +31,6 @@ from nodes.core.bootstrap import (
     Bootstrapper,
     ClusterIdentity,
     Incarnation,
-    UnknownMember,
 )
 from nodes.core.engine import Store
 from nodes.core.membership import ClusterMembership, Members, descriptor_of
@@ -40,6 +39,7 @@ from nodes.messages import (
     CAPABILITIES,
     NODE_CODE,
     FormatMarker,
+    PreviousFormatMarker,
     RecoveryPoint,
     SegmentBoundaries,
     SegmentBoundary,
@@ -82,7 +82,6 @@ SHUT_OUT = (
     "is shut out, because its cluster was rebuilt from another node with `recover`. Its data may have transactions "
     "that were lost then. To use this host again, let it join with an empty data directory"
 )
-TOO_OLD = UnknownMember(f"this cluster writes the formats of txstore {VERSION}: upgrade this node")
 DATA_TOO_OLD = (
     "the data has the format of txstore 0.2.0, which this version cannot open: start the version of txstore that "
     "wrote it, and convert the data as docs/how-to/upgrading.md describes"
@@ -161,7 +160,9 @@ class Node:
         if Incarnation not in local:
             new += [Incarnation(secrets.token_bytes(16)), FormatMarker()]
         elif FormatMarker not in local:
-            raise Corrupt(DATA_TOO_OLD)
+            if PreviousFormatMarker not in local:
+                raise Corrupt(DATA_TOO_OLD)
+            new.append(FormatMarker())
         new.append(BootCount(local[BootCount].count + 1 if BootCount in local else 1))
         local.update({type(record): record for record in new})
         for record in new:
@@ -263,9 +264,7 @@ class Node:
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
         fields = self._transport.other_versions.get(peer)
-        if fields is not None and not is_supported(fields, FormatMarker()):
-            items = [(NODE_CODE, TOO_OLD)]
-        elif fields is not None:
+        if fields is not None:
             items = [item for item in items if item[1].__struct_config__.tag in fields]
         if self._transport.is_connected(peer):
             for payload in payloads(items):
@@ -326,10 +325,7 @@ class Node:
             and descriptor_of(message.membership, self.node_id) is not None
         ):
             self.on_membership(message.membership)  # comes from the node that admitted this one; s0 will send updates
-        if isinstance(message, FormatMarker):
-            if message != FormatMarker():  # a new node of an early build waits for this answer
-                self.send(peer, [(NODE_CODE, FormatMarker())])
-        elif not self._fan_out.receive(peer, message):
+        if not self._fan_out.receive(peer, message):
             self._bootstrapper.receive(peer, message)
 
     def _on_peer_up(self, peer: int) -> None:
@@ -401,7 +397,6 @@ class Node:
             "cluster_id": identity.cluster_id.hex() if identity else "",
             "version": VERSION,
             "postgres": self._env.postgres_build,
-            "upgraded": True,
             "boot": self._boot,
             "recovery_point": self.driver.recovery_points.durable_ts if self.driver else 0,
             "ready": self.driver is not None and self.driver.is_ready,

@@ -1,6 +1,6 @@
 """Describes the formats of the wire, the journal and the stores, and compares two such descriptions.
 
-`python -m tests.releases.formats` prints the description of this code.
+`python -m tests.releases.formats` records the description of this code in formats.json.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from nodes.sql.keys import shard_slot
 from nodes.sql.schema import TableDef
 from nodes.storage import segments
 from nodes.storage.sqlite import store
+from tests.releases import RECORDED_FORMATS, changelog_headings
 from txstore.protocol import frames, handshake, ids
 from txstore.protocol import messages as protocol
 from txstore.protocol.requests import Result
@@ -55,7 +56,9 @@ def incompatibilities(old: dict[str, Any], new: dict[str, Any], *, is_stored: bo
             continue
         after = new[key][1]
         yield from (f"{at}{name}.{field} is gone" for field, _, _ in before[len(after) :])
-        yield from (f"{at}{name}.{field} is new" for field, needed, _ in after[len(before) :] if needed or is_stored)
+        for field, is_required, _ in after[len(before) :]:
+            if is_required or is_stored:
+                yield f"{at}{name}.{field} {'lacks a default' if is_required else 'is new'}"
         for (field, _, was), (other, _, now) in zip(before, after, strict=False):
             if field != other and field in [part[0] for part in after]:
                 yield f"{at}{name}.{field} has moved"
@@ -67,6 +70,7 @@ def describe() -> dict[str, Any]:
     wire = [messages.NodeMessage, protocol.FromClient, protocol.ToClient, opening, handshake.Introduction]
     journal = [messages.Record, entries.ShardEntry, entries.CoordinatorEntry, Members]
     return {
+        "release": changelog_headings()[0],
         "wire": [shape(kind) for kind in wire],
         "stored": [shape(kind) for kind in (*journal, entries.OutcomeRecord, KeyRecord, TableDef, Result)],
         "fixed": {
@@ -89,4 +93,4 @@ def _tables(group: str) -> list[str]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(describe()))
+    RECORDED_FORMATS.write_text(json.dumps(describe()) + "\n")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 from typing import Any
@@ -15,36 +14,15 @@ from django.db import connection
 from django.db.migrations.recorder import MigrationRecorder
 
 from nodes.messages import CAPABILITIES
-from tests.releases import RECORDED_FORMATS, formats
+from tests.releases import OF_0_3_0, RECORDED_FORMATS, changelog_headings, formats
 from tests.support.lint import ROOT
 from txstore.protocol.capabilities import fields_of, is_supported
 from txstore.protocol.frames import MAX_HANDSHAKE_BYTES
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
-# These changes since the recording are deliberate. The fields are optional and last, so older data stays readable.
-PLANNED: dict[str, list[str]] = {
-    "wire": [],
-    "stored": [
-        "DatabaseDef is new",
-        "Description.only_changes_session is new",
-        "Index.is_exclusion is new",
-        "IndexKey.folding is new",
-        "MaterializedViewDef is new",
-        "OnCommitDef is new",
-        "PrepareTxn.is_tentative is new",
-        "RecoveryPoint is new",
-        "Result.effects is new",
-        "Result.notices is new",
-        "Result.tag is new",
-        "RolesDef is new",
-        "ShardRows.scanned is new",
-        "Spill.ddl is new",
-        "TableDef.gaps is new",
-        "TableDef.privileges is new",
-        "UnprepareTxn is new",
-    ],
-}
+# These changes since the recording follow the rules for a mixed cluster, as in "TableDef.owner is new".
+PLANNED: dict[str, list[str]] = {"wire": [], "stored": []}
 A, B = ("a", int), ("b", int, 0)
 
 
@@ -64,6 +42,18 @@ def test_no_type_has_changed_in_a_way_that_breaks_a_mixed_cluster(previous: dict
         change for old, new in pairs for change in formats.incompatibilities(old, new, is_stored=where == "stored")
     ]
     assert {change.rpartition(": ")[2] for change in found} == set(PLANNED[where]), found
+
+
+def test_the_recording_is_that_of_the_newest_release(previous: dict[str, Any]) -> None:
+    """A later recording would hide the changes that break a rolling upgrade. The promise begins with 0.4.0."""
+    promised = [each for each in changelog_headings() if "released" not in each or each.startswith("0.4.0 ")]
+    assert previous["release"] == promised[0]
+
+
+def test_all_that_0_3_0_has_stored_can_be_decoded() -> None:
+    pairs = zip(json.loads((OF_0_3_0 / "stored.json").read_text()), formats.describe()["stored"], strict=False)
+    found = [change for old, new in pairs for change in formats.incompatibilities(old, new, is_stored=True)]
+    assert [change for change in found if not change.endswith(" is new")] == []
 
 
 def test_files_frames_and_the_placement_of_keys_are_unchanged(previous: dict[str, Any]) -> None:
@@ -111,7 +101,7 @@ def test_a_database_with_a_newer_migration_is_refused(db: None) -> None:
 
 
 def test_the_changelog_begins_with_this_version() -> None:
-    assert re.findall(r"^## (\S+)", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == VERSION
+    assert changelog_headings()[0].split()[0] == VERSION
 
 
 @pytest.mark.parametrize("program", ["txstore", "nodes"])

@@ -457,7 +457,7 @@ def test_retention_keeps_what_its_period_needs_and_a_failed_backup_leaves_nothin
 
 def test_a_backup_of_an_earlier_version_is_restored(source: Cluster, archive: Archive) -> None:
     Path(archive.location).mkdir()
-    subprocess.run(["tar", "-xf", ROOT / "tests/releases/backup.tar.xz", "-C", archive.location], check=True)
+    subprocess.run(["tar", "-xf", ROOT / "tests/releases/0.3.0/backup.tar.xz", "-C", archive.location], check=True)
     start_log(source, archive)[1].extend()
     restore_from(source, archive)
     run(source, "INSERT INTO notes DEFAULT VALUES")

@@ -1,7 +1,8 @@
-"""Tests the steps of docs/how-to/upgrading.md: which data and peers a node accepts, and a rolling restart."""
+"""Tests the steps of docs/how-to/upgrading.md: which data a node accepts."""
 
 from __future__ import annotations
 
+import json
 import signal
 import subprocess
 import sys
@@ -18,33 +19,24 @@ import pytest
 
 from nodes.core.bootstrap import Incarnation
 from nodes.messages import NODE_CODE
-from nodes.runtime.node import EXIT_NOT_A_MEMBER, open_store
+from nodes.runtime.node import open_store
 from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, TableDef
 from nodes.storage.journal import Journal
-from tests.releases import RECORDED_DATA
+from tests.releases import OF_0_3_0
 from tests.support import bank
 from tests.support.admin import AdminClient
-from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster, serving
+from tests.support.cluster import HOST, LONG_ELECTION_TIMEOUT, ROOT, LocalCluster, running_cluster, serving
 from tests.support.external_databases import add, send
 from tests.support.logs import log_errors
 from tests.support.rest import ApiClient
-from tests.support.transfers import TransferLoad, verify
 from tests.support.up import Up, ports
-from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
+from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
 from txstore.errors import ConstraintViolation, NotSupported
 from txstore.server.config.data_dir import DataDir
 from txstore.version import VERSION
 
 SINGLE_NODE: dict[str, Any] = {"nodes": 1, "shards": 2, "replicas": 1, "restart_s": None}
-# Wraps the command of a node, which then announces the capabilities of version 0.2.0.
-AS_OLD_NODE = """
-import runpy, sys
-from nodes.messages import CAPABILITIES, FormatMarker
-del CAPABILITIES.from_nodes[FormatMarker.__struct_config__.tag]
-sys.argv = sys.argv[3:]
-runpy.run_module("nodes", run_name="__main__")
-"""
 
 
 @contextmanager
@@ -82,15 +74,6 @@ def test_up_keeps_rows_keys_and_tokens_after_a_crash(tmp_path: Path) -> None:
     assert log_errors(data_dir.path) == []
 
 
-def check_reports(cluster: LocalCluster, node: int) -> None:
-    """Checks that the reports of this node cover all nodes."""
-    versions = [VERSION] * len(cluster.node_ids)
-    with cluster.client(node) as client:
-        eventually(lambda: [each["version"] for each in client.status()["nodes"]] == versions)
-        from_all_nodes(client.running)
-        eventually(lambda: sum(each.name == "txstore_build_info" for each in client.metrics()) == len(versions))
-
-
 def append_to_journal(data: Path, code: int, record: Any) -> None:
     synced = threading.Event()
     with closing(Journal(data, on_durable=lambda ticket: synced.set(), on_failure=print)) as journal:
@@ -109,46 +92,52 @@ def startup_error(cluster: LocalCluster, node: int) -> str:
     return result.stderr
 
 
-@pytest.mark.long
-def test_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
-    with running_cluster(tmp_path / "cluster", restart_s=None) as cluster, cluster.client() as client:
-        bank.create(client, cluster.shards)
-        transfer_load = TransferLoad(client, cluster.shards)
-        try:
-            for node in cluster.node_ids:
-                transfer_load.wait_for_more(50)
-                assert cluster.stop(node) == 0
-                transfer_load.wait_for_more(50)  # the other two are the quorum now
-                cluster.start(node)
-                cluster.wait_ready(caught_up=True)
-                check_reports(cluster, node)
-        finally:
-            transfer_load.stop()
-        verify(client, transfer_load)
-        print(f"{len(transfer_load.committed)} transfers, {len(transfer_load.unknown)} with an unknown outcome")
-        assert log_errors(cluster.directory) == []
-        for node in cluster.node_ids:
-            assert "not a message" not in (cluster.data_dir(node) / "log").read_text()
-
-
 def violated_sqlstate(client: Cluster, sql: str) -> str:
     with pytest.raises(ConstraintViolation) as caught:
         client.execute(sql)
     return caught.value.info.sqlstate
 
 
-def test_the_recorded_data_opens_in_place(tmp_path: Path) -> None:
+def check_goods(client: Cluster) -> None:
+    """Uses what tests/releases/0.3.0/data.sql has created."""
+    assert list(client.query("SELECT * FROM totals ORDER BY 1")) == [["k1", 14], ["k2", 8]]
+    row = client.query("SELECT size::text, price::text, picture FROM goods WHERE code = 'a'")[0]
+    assert row == ["small", "1.5", b"\x00\xff"]
+    for values, sqlstate in (("'k1', 'x', 0", "23514"), ("'k1', 'a', 1", "23505"), ("'k3', 'x', 1", "23503")):
+        assert violated_sqlstate(client, f"INSERT INTO goods (kind, code, price) VALUES ({values})") == sqlstate
+    client.execute("ALTER TABLE goods ADD weight INT")
+    assert client.execute("INSERT INTO goods (weight) VALUES (1) RETURNING id > 3, stock").rows == [[True, 7]]
+
+
+def test_a_node_of_0_3_0_opens_in_place_and_cannot_go_back(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", **SINGLE_NODE)
-    with tarfile.open(RECORDED_DATA) as archive:
+    with tarfile.open(OF_0_3_0 / "node.tar.xz") as archive:
         archive.extractall(cluster.data_dir(1))
     with serving(cluster), cluster.client() as client:
-        assert list(client.query("SELECT * FROM totals ORDER BY 1")) == [["k1", 14], ["k2", 8]]
-        row = client.query("SELECT size::text, price::text, picture FROM goods WHERE code = 'a'")[0]
-        assert row == ["small", "1.5", b"\x00\xff"]
-        for values, sqlstate in (("'k1', 'x', 0", "23514"), ("'k1', 'a', 1", "23505"), ("'k3', 'x', 1", "23503")):
-            assert violated_sqlstate(client, f"INSERT INTO goods (kind, code, price) VALUES ({values})") == sqlstate
-        client.execute("ALTER TABLE goods ADD weight INT")
-        assert client.execute("INSERT INTO goods (weight) VALUES (1) RETURNING id > 3, stock").rows == [[True, 7]]
+        check_goods(client)
+        assert log_errors(cluster.directory) == []
+        cluster.kill(1)
+        with closing(Journal(cluster.data_dir(1) / "data", on_durable=print, on_failure=print)) as journal:
+            tags = {f"array {msgspec.msgpack.decode(each)[1][0]}" for each in journal.replay()}
+        assert tags - json.loads((OF_0_3_0 / "stored.json").read_text())[0].keys(), "0.3.0 knows all records"
+
+
+@pytest.mark.long
+def test_a_cluster_of_0_3_0_that_was_killed_under_load_comes_along(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path / "cluster", nodes=4, shards=3, constants=LONG_ELECTION_TIMEOUT)
+    cluster.mark_removed(4)
+    with tarfile.open(OF_0_3_0 / "cluster.tar.xz") as archive:
+        archive.extractall(cluster.directory)
+    transfers = json.loads((cluster.directory / "transfers.json").read_text())
+    with serving(cluster), cluster.client() as client:
+        check_goods(client)
+        balances = dict.fromkeys(range(1, bank.ACCOUNTS + 1), bank.START_BALANCE)
+        ledger = {id: rest for id, *rest in client.query("SELECT id, source, target, amount FROM ledger")}
+        for source, target, amount in ledger.values():
+            balances[source] -= amount
+            balances[target] += amount
+        assert ledger.keys() - transfers["unknown"] == set(transfers["committed"])
+        assert dict(client.execute(bank.READ_ACCOUNTS).rows) == balances
         assert log_errors(cluster.directory) == []
 
 
@@ -203,19 +192,6 @@ def test_the_format_marker_survives_the_compaction_of_the_journal(tmp_path: Path
         assert cluster.stop(1) == 0
         cluster.start(1)
         cluster.wait_ready()
-
-
-@pytest.mark.long
-def test_a_cluster_rejects_a_node_that_lacks_its_formats(tmp_path: Path) -> None:
-    with running_cluster(tmp_path / "cluster", **SINGLE_NODE) as cluster:
-        with cluster.operator() as operator:
-            cluster.wrapper = (sys.executable, "-c", AS_OLD_NODE)
-            cluster.join(2)
-            cluster.mark_removed(2)
-            eventually(lambda: operator.status()["waiting"])
-            operator.add_node(2)
-        assert cluster.wait_exit(2) == EXIT_NOT_A_MEMBER
-        assert "upgrade this node" in (cluster.data_dir(2) / "log").read_text()
 
 
 @pytest.mark.long
