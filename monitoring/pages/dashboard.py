@@ -33,6 +33,7 @@ LOAD_S = 60
 PAGE_SIZE = 25
 LAG_HIGHLIGHTED = 100
 CHANGES_SHOWN = 14
+MAX_NODE_COLUMNS = 6  # with more nodes, each group lists only its replicas
 
 CHANGE_MESSAGES = {
     "started": "{node} started ({message})",
@@ -132,6 +133,7 @@ def format_status(status: dict[str, Any] | None, now_ms: int) -> dict[str, Any]:
         "nodes": nodes,
         "waiting": [f"{node_name(node)} ({address})" for node, address, _ in status["waiting"]],
         "groups": [_group(group, status["nodes"]) for group in status["groups"]],
+        "lists_replicas": len(nodes) > MAX_NODE_COLUMNS,
         "tiles": _tiles(status),
         "changes": [_change(change, now_ms) for change in status["changes"][:CHANGES_SHOWN]],
         "series": charts.columns(status["per_second"]),
@@ -192,6 +194,8 @@ def _clock(ahead_ms: int | None, is_reference: bool) -> str:
 
 def _group(group: dict[str, Any], nodes: list[dict[str, Any]]) -> dict[str, Any]:
     replicas = {replica["node"]: replica for replica in group["replicas"]}
+    if len(nodes) > MAX_NODE_COLUMNS:
+        nodes = [node for node in nodes if node["node"] in group["members"] + group["learners"]]
     cells = [_replica(node, group, replicas.get(node["node"])) for node in nodes]
     epoch = group["epoch"]
     is_paxos = group["kind"] == "coordinator"

@@ -13,6 +13,7 @@ MENU = {
         ("Operations", "build", "admin:txstore_operation_changelist"),
         ("Hosts", "lan", "hosts"),
         ("Nodes", "dns", "nodes"),
+        ("Shards", "grid_view", "shards"),
         ("Backups", "backup", "backups"),
         ("History", "monitoring", "monitoring:history"),
     ),

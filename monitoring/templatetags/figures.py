@@ -8,6 +8,7 @@ from txstore.protocol.workload import is_transaction
 
 register = template.Library()
 register.filter("age", charts.format_age)
+register.filter("size", charts.format_bytes)
 register.filter("short_id", short_id)
 register.filter("is_transaction", is_transaction)
 

@@ -159,6 +159,8 @@ def test_responses_match_their_schemas(api: Any, cluster: FakeCluster) -> None:
         ("shards", "Shards"),
         ("tokens", "Tokens"),
         ("nodes", "Nodes"),
+        ("placement", "Placement"),
+        ("balancer", "BalancerSettings"),
     ):
         validator_for(name).validate(api.get(f"/api/v1/{path}").json())
 

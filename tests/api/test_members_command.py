@@ -107,7 +107,7 @@ def test_ctrl_c_only_stops_the_waiting_and_says_so(cluster: FakeCluster, monkeyp
         raise KeyboardInterrupt
 
     monkeypatch.setattr(cluster, "status", interrupt)
-    with pytest.raises(CommandError, match=r"cluster members` shows the progress") as stopped:
+    with pytest.raises(CommandError, match=r"cluster placement` shows the progress") as stopped:
         run("replace-node", "n2", "n4")
     assert stopped.value.returncode == progress.INTERRUPTED
 

@@ -15,7 +15,7 @@ from txstore.protocol import ids
 from txstore.server.models import Operation
 
 NOT_OWNER = Forbidden("the transaction belongs to another user")
-READ_PATHS = ["cluster", "tables", "tables/accounts", "shards", f"transactions/{TXN}"]
+READ_PATHS = ["cluster", "tables", "tables/accounts", "shards", "placement", "balancer", f"transactions/{TXN}"]
 
 
 @pytest.fixture

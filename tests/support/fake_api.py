@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.support.placements import placement
 from txstore.errors import NotFound
 from txstore.protocol import ids
 from txstore.protocol.requests import (
@@ -34,7 +35,7 @@ TABLE = TableInfo("accounts", 2, [TableColumn("id", "BIGINT", False, True, 2**60
 class FakeCluster:
     """Returns or raises the values in `responses`, and records each call in `calls`.
 
-    A list of statuses is returned one by one, and the last one repeats.
+    A list of statuses or placements is returned one by one, and the last one repeats.
     """
 
     def __init__(self) -> None:
@@ -61,6 +62,7 @@ class FakeCluster:
             "add_node": NodeRemovals({}, []),
             "remove_node": NodeRemovals({2: 0}, []),
             "replace_node": NodeRemovals({2: 4}, []),
+            **dict.fromkeys(("placement", "split_shard", "move_replica", "configure_balancer"), placement()),
             "shards": [ShardInfo("s0", [], [1, 2], 1), ShardInfo("s1", [(0, 1023)], [2, 1], 0)],
         }
 
@@ -137,10 +139,22 @@ class FakeCluster:
     def replace_node(self, node: int, successor: int, timeout: float | None = None) -> Any:
         return self._respond("replace_node", (node, successor))
 
+    def placement(self, timeout: float | None = None) -> Any:
+        return self._respond("placement", None)
+
+    def split_shard(self, shard: str, timeout: float | None = None) -> Any:
+        return self._respond("split_shard", shard)
+
+    def move_replica(self, group: str, source: int, target: int, timeout: float | None = None) -> Any:
+        return self._respond("move_replica", (group, source, target))
+
+    def configure_balancer(self, timeout: float | None = None, **changes: int) -> Any:
+        return self._respond("configure_balancer", changes)
+
     def _respond(self, method: str, request: Any) -> Any:
         self.calls.append((method, request))
         response = self.responses[method]
-        if method == "status" and isinstance(response, list):
+        if method in ("status", "placement") and isinstance(response, list):
             response = response.pop(0) if len(response) > 1 else response[0]
         if isinstance(response, Exception):
             raise response

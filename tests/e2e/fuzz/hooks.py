@@ -75,7 +75,10 @@ def _with_real_sql(statement: Any) -> Any:
 
 @schemathesis.hook  # type: ignore[untyped-decorator]
 def filter_case(context: Any, case: Any) -> bool:
-    """Skips cases that would remove a node, wait long for the fuzzer's own lock, or put a read's empty id in a path."""
+    """Skips cases that would remove a node, split shards without end, wait long for the fuzzer's own lock, or put a
+    read's empty id in a path."""
+    if isinstance(case.body, dict) and any(case.body.get(name) for name in ("replicas", "split_bytes", "split_load")):
+        return False
     wait_ms = case.body.get("wait_ms") if isinstance(case.body, dict) else None
     if isinstance(wait_ms, int | float) and 500 < wait_ms <= 60_000:
         return False
@@ -88,7 +91,7 @@ def filter_case(context: Any, case: Any) -> bool:
 def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool:
     """Drops a failure if a valid body was refused for a reason that the document cannot express.
 
-    These reasons are the meaning of the SQL, a reused key (both have an SQLSTATE), the current nodes, a key for an
+    These reasons are the meaning of the SQL, a reused key (both have an SQLSTATE), the placement, a key for an
     interactive transaction, and an integer with a decimal point. A 429 after many wrong tokens is fine too. So is
     the status of a transaction after DELETE, which ends the transaction and keeps its outcome.
     """
@@ -100,6 +103,8 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
         return True
     problem = response.json()
     if "/api/v1/nodes/" in case.operation.label and any(message in problem["detail"] for message in MEMBERSHIP_ERRORS):
+        return False
+    if case.operation.label.endswith(("/split", "/moves", "/balancer")) and "nothing happened" in problem["detail"]:
         return False
     if "takes no Idempotency-Key" in problem["detail"]:
         return False

@@ -53,7 +53,7 @@ Timestamp = Annotated[str, matching("[1-9][0-9]{0,18}", "a timestamp from a repl
 TimeoutMs = Annotated[int, Meta(ge=1, le=MAX_TIMEOUT_MS)]
 TransactionId = Annotated[str, matching(ID_PATTERN), Meta(title="transaction")]
 NodeNumber = Annotated[int, Meta(ge=1, le=ids.MAX_NODE)]
-ShardName = Annotated[str, matching("s[0-9]{1,3}", "the name of a shard")]
+ShardName = Annotated[str, matching("s[0-9]{1,5}", "the name of a shard")]
 Age = Annotated[str, matching("[0-9a-f]{64}", "the age from an error: 64 hexadecimal digits")]
 LeaseId = Annotated[str, matching(LEASE_PATTERN, "the id of a lease"), Meta(title="lease")]
 Fence = Annotated[LeaseId, doc("The transaction commits only while this lease of a lock lasts.")]

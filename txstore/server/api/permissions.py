@@ -25,7 +25,7 @@ DEFAULT_PERMISSIONS: RequiredPermissions = {"GET": READ, "POST": WRITE}
 DENIED_ACTIONS = {
     READ: "read the store: that requires the group readers or writers",
     WRITE: "write: that requires the group writers",
-    OPERATE: "change leaders or nodes: that requires the group operators",
+    OPERATE: "change leaders, nodes or shards: that requires the group operators",
 }
 
 

@@ -1,7 +1,7 @@
 """Carries out the actions of operators, and logs each one as an `Operation`.
 
-Changing leaders or nodes requires the operators' credential. The web server lacks it, and passes such commands to the
-worker (`tasks.py`). It can end a transaction itself, on behalf of the transaction's owner.
+Changing leaders, nodes or shards requires the operators' credential. The web server lacks it, and passes such commands
+to the worker (`tasks.py`). It can end a transaction itself, on behalf of the transaction's owner.
 
 *Invariant*: an action is logged before the cluster is asked. Its outcome is added afterwards.
 """
@@ -15,6 +15,7 @@ from django.db import DatabaseError
 from txstore.client import Cluster
 from txstore.errors import HAPPENED, StoreError
 from txstore.protocol.ids import node_name
+from txstore.protocol.placement import PlacementView
 from txstore.protocol.requests import Leadership, NodeRemovals, TxnStatus
 from txstore.protocol.workload import owner_of
 from txstore.server import store
@@ -63,6 +64,38 @@ def replace_node(node: int, successor: int, by: str, via: str, timeout: float | 
         via,
         lambda: _as_operator(lambda cluster: cluster.replace_node(node, successor, timeout=timeout)),
         lambda nodes: describe_removal(nodes, node),
+    )
+
+
+def split_shard(shard: str, by: str, via: str, timeout: float | None = None) -> PlacementView:
+    return logged(
+        f"split {shard[:80]}",
+        by,
+        via,
+        lambda: _as_operator(lambda cluster: cluster.split_shard(shard, timeout=timeout)),
+        lambda _: "is ordered",
+    )
+
+
+def move_replica(
+    group: str, source: int, target: int, by: str, via: str, timeout: float | None = None
+) -> PlacementView:
+    return logged(
+        f"move-replica {group[:80]} {node_name(source)} {node_name(target)}",
+        by,
+        via,
+        lambda: _as_operator(lambda cluster: cluster.move_replica(group, source, target, timeout=timeout)),
+        lambda _: "is ordered",
+    )
+
+
+def configure_balancer(changes: dict[str, int], by: str, via: str, timeout: float | None = None) -> PlacementView:
+    return logged(
+        " ".join(["balancer", *(f"{name}={value}" for name, value in changes.items())])[:200],
+        by,
+        via,
+        lambda: _as_operator(lambda cluster: cluster.configure_balancer(timeout, **changes)),
+        lambda _: "is set",
     )
 
 

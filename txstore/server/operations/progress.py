@@ -1,4 +1,4 @@
-"""Waits until a node has joined or left, and shows the progress. The cluster continues if the wait is interrupted."""
+"""Waits for a change of nodes or shards, and shows the progress. The cluster continues if the wait is interrupted."""
 
 import time
 from argparse import ArgumentParser
@@ -8,13 +8,15 @@ from django.core.management.base import CommandError
 from rich.console import Console
 
 from txstore.errors import StoreError
+from txstore.protocol.placement import CANCELLED, GroupPlacement, PlacementView
 from txstore.server import store
 from txstore.server.config.data_dir import MANAGE
+from txstore.server.operations import placement
 from txstore.server.operations.members import ClusterStatus
 
 COMMAND_TIMEOUT_S, STATUS_TIMEOUT_S, POLL_INTERVAL_S = 10.0, 3.0, 0.5
 INTERRUPTED = 130
-CONTINUES_HINT = f"The cluster continues by itself; `{MANAGE} cluster members` shows the progress."
+CONTINUES_HINT = f"The cluster continues by itself; `{MANAGE} cluster placement` shows the progress."
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -24,6 +26,32 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def wait(console: Console, pending: Callable[[ClusterStatus], str], timeout: float) -> None:
     """Waits until `pending` returns "". Raises CommandError after `timeout` seconds or at Ctrl-C."""
+    _wait(console, lambda: pending(store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S)), timeout)
+
+
+def wait_for_placement(console: Console, pending: Callable[[PlacementView], str], timeout: float) -> None:
+    _wait(console, lambda: pending(store.cluster().placement(STATUS_TIMEOUT_S)), timeout)
+
+
+def wait_for_group(
+    console: Console, name: str, is_done: Callable[[GroupPlacement | None], bool], timeout: float
+) -> None:
+    """Waits for the order that was just given. It judges by the group, which is None once it is deleted, because a
+    new leader of `s0` does not know the moves that have ended. Raises CommandError if the order is cancelled."""
+
+    def pending(view: PlacementView) -> str:
+        if is_done(next((group for group in view.groups if group.group == name), None)):
+            return ""
+        move = next((move for move in view.moves if move.group == name), None)
+        message = f"{placement.title(move)}: {placement.progress(move)}" if move else f"waiting for {name}"
+        if move and move.state == CANCELLED:
+            raise CommandError(message)
+        return message
+
+    wait_for_placement(console, pending, timeout)
+
+
+def _wait(console: Console, pending: Callable[[], str], timeout: float) -> None:
     deadline, previous = time.monotonic() + timeout, ""
     try:
         with console.status("waiting for the cluster") as line:
@@ -40,8 +68,8 @@ def wait(console: Console, pending: Callable[[ClusterStatus], str], timeout: flo
         raise CommandError(f"No longer waiting. {CONTINUES_HINT}", returncode=INTERRUPTED) from None
 
 
-def _poll(pending: Callable[[ClusterStatus], str]) -> str:
+def _poll(pending: Callable[[], str]) -> str:
     try:
-        return pending(store.cluster().status(wide=True, timeout=STATUS_TIMEOUT_S))
+        return pending()
     except StoreError as error:
         return str(error)

@@ -31,7 +31,15 @@ DEFAULT_TIMEOUT_S = 10.0  # the default time-out of a command
 ROUND_TRIP_S = 3.0  # allows for the round trip to the worker
 POLL_INTERVAL_S = 0.05
 RETENTION = timedelta(hours=1)
-_ALLOWED: list[Callable[..., Any]] = [audit.transfer_leader, audit.add_node, audit.remove_node, audit.replace_node]
+_ALLOWED: list[Callable[..., Any]] = [
+    audit.transfer_leader,
+    audit.add_node,
+    audit.remove_node,
+    audit.replace_node,
+    audit.split_shard,
+    audit.move_replica,
+    audit.configure_balancer,
+]
 COMMANDS = {command.__name__: command for command in _ALLOWED}
 
 

@@ -1,0 +1,61 @@
+"""Describes the balancer's view in words, for the commands and the admin."""
+
+from txstore.protocol.ids import node_name
+from txstore.protocol.placement import (
+    ADD_REPLICA,
+    LEADER,
+    MOVE,
+    REMOVE_REPLICA,
+    RUNNING,
+    SPLIT,
+    MoveInfo,
+    PlacementView,
+)
+
+SETTINGS = {
+    "replicas": "The replicas of each group.",
+    "dead_after_s": "The replicas of a node that is down for this many seconds are rebuilt elsewhere; 0: never.",
+    "split_bytes": "A shard with more bytes is split; 0: never.",
+    "split_load": "A shard with more requests per second is hot; 0: never.",
+    "split_load_after_s": "A shard that stays hot for this many seconds is split, if that can help.",
+    "copy_bytes_per_s": "A node sends copies at this rate at most; 0: no limit.",
+    "max_moves": "The balancer begins nothing while this many moves and splits run.",
+}
+"""Explains the numbers in BalancerSettings."""
+
+_TITLES = {
+    MOVE: "move {group} from {source} to {target}",
+    ADD_REPLICA: "add a replica of {group} on {target}",
+    REMOVE_REPLICA: "remove the replica of {group} from {source}",
+    LEADER: "make {target} the leader of {group}",
+    SPLIT: "split {group}",
+}
+
+
+def title(move: MoveInfo) -> str:
+    return _TITLES[move.kind].format(group=move.group, source=node_name(move.source), target=node_name(move.target))
+
+
+def progress(move: MoveInfo) -> str:
+    """Says what a running move is doing, or how a move has ended."""
+    if move.state != RUNNING:
+        return f"{move.state}: {move.phase}" if move.phase else move.state
+    share = f" ({move.copied_bytes / move.total_bytes:.0%})" if move.total_bytes else ""
+    return f"{move.phase or RUNNING}{share}"
+
+
+def running(view: PlacementView) -> list[MoveInfo]:
+    return [move for move in view.moves if move.state == RUNNING]
+
+
+def summary(view: PlacementView) -> str:
+    """Says in one sentence what the balancer is doing."""
+    count = len(running(view))
+    moves = f"{count} move{' is' if count == 1 else 's are'} running"
+    if view.settings.is_paused:
+        return f"The balancer is paused, but {moves}." if count else "The balancer is paused."
+    if count:
+        return f"{moves}."
+    if view.obstacles:
+        return "The balancer cannot do all that is needed."
+    return "The cluster is balanced." if view.is_settled else "The balancer is preparing its next move."

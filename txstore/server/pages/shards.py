@@ -1,0 +1,153 @@
+"""Shows the map of shards on nodes, and the balancer's moves. All staff see it, and operators give orders there."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Any
+
+from django.contrib import admin, messages
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse
+from django.shortcuts import redirect, render
+from django.urls import path
+from django.views.decorators.http import require_POST
+
+from monitoring.pages.charts import format_bytes
+from monitoring.pages.dashboard import STATUS_TIMEOUT_S, format_time
+from monitoring.pages.views import render_page, staff_fragment, staff_page
+from txstore.errors import BadRequest, StoreError
+from txstore.protocol.placement import RUNNING, GroupPlacement, MoveInfo, PlacementView
+from txstore.server import store
+from txstore.server.models import OPERATE
+from txstore.server.operations import audit, placement
+from txstore.server.operations.tasks import run_in_worker
+
+ENDED_MOVES_SHOWN, OBSTACLES_SHOWN, SHARDS_SHOWN = 10, 5, 12
+
+
+@staff_page
+def index(request: HttpRequest) -> HttpResponse:
+    context = _context(request)
+    return render_page(request, "txstore/shards", "Shards", context, 503 if "problem" in context else 200)
+
+
+@staff_fragment
+def index_live(request: HttpRequest) -> HttpResponse:
+    return render(request, "txstore/_shards.html", _context(request))
+
+
+def _context(request: HttpRequest) -> dict[str, Any]:
+    try:
+        view = store.cluster().placement(STATUS_TIMEOUT_S)
+    except StoreError as error:
+        return {"problem": str(error)}
+    shards = [group for group in view.groups if group.slots and not group.is_retired]
+    by_size = request.GET.get("by") == "size"
+    shards.sort(key=lambda each: (0 if by_size else -each.load, -each.used_bytes))
+    selected = next((group for group in view.groups if group.group == request.GET.get("group")), None)
+    return {
+        "view": view,
+        "summary": placement.summary(view),
+        "obstacles": view.obstacles[:OBSTACLES_SHOWN],
+        "more_obstacles": len(view.obstacles[OBSTACLES_SHOWN:]),
+        "zones": _zones(view),
+        "selected": selected,
+        "shard_count": len(shards),
+        "shards": shards if "all" in request.GET else shards[:SHARDS_SHOWN],
+        "by_size": by_size,
+        "hot": [each.group for each in shards if each.is_hot],
+        "retired": [group.group for group in view.groups if group.is_retired],
+        "total_bytes": sum(each.used_bytes for each in shards),
+        "total_load": sum(each.load for each in shards),
+        "running": [_move(move) for move in placement.running(view)],
+        "ended": [_move(move) for move in view.moves if move.state != RUNNING][:ENDED_MOVES_SHOWN],
+        "settings": [(name, getattr(view.settings, name), text) for name, text in placement.SETTINGS.items()],
+    }
+
+
+def _zones(view: PlacementView) -> dict[str, list[dict[str, Any]]]:
+    """Returns the nodes of each zone, in the order of their hosts."""
+    replicas = defaultdict[int, list[dict[str, Any]]](list)
+    loads = defaultdict[int, int](int)
+    live = [group for group in view.groups if not group.is_retired]
+    largest = max((group.used_bytes for group in live), default=0) or 1
+    for group in live:
+        loads[group.leader] += group.load
+        for node in group.voters if group.group == "s0" else group.voters + group.learners:  # all nodes learn s0
+            replicas[node].append(_replica(group, node) | {"share": 100 * group.used_bytes // largest})
+    fullest = max(node.used_bytes for node in view.nodes) or 1
+    zones: dict[str, list[dict[str, Any]]] = {}
+    for each in sorted(view.nodes, key=lambda each: (each.zone, each.host, each.node)):
+        row = {"node": each, "replicas": replicas[each.node], "load": loads[each.node], "fullest": fullest}
+        zones.setdefault(each.zone, []).append(row)
+    return zones
+
+
+def _replica(group: GroupPlacement, node: int) -> dict[str, Any]:
+    role = "leader" if node == group.leader else "learner" if node in group.learners else "follower"
+    kinds = [role, *["hot"] * group.is_hot, *["unavailable"] * (node in group.unavailable)]
+    title = f"{', '.join(kinds)}: {format_bytes(group.used_bytes)}, {group.load:,} requests a second"
+    return {"group": group.group, "classes": " ".join(f"tx-{kind}" for kind in kinds), "title": title}
+
+
+def _move(move: MoveInfo) -> dict[str, Any]:
+    texts = {"title": placement.title(move), "progress": placement.progress(move)}
+    return {"move": move, "at": format_time(move.ended_ms or move.begun_ms), **texts}
+
+
+@require_POST
+@admin.site.admin_view
+def split(request: HttpRequest, name: str) -> HttpResponse:
+    return _order(request, audit.split_shard, lambda: [name], f"The split of {name} is ordered.")
+
+
+@require_POST
+@admin.site.admin_view
+def move(request: HttpRequest, name: str) -> HttpResponse:
+    def arguments() -> list[Any]:
+        return [name, _number(request, "source"), _number(request, "target")]
+
+    return _order(request, audit.move_replica, arguments, f"The move of {name} is ordered.")
+
+
+@require_POST
+@admin.site.admin_view
+def configure(request: HttpRequest) -> HttpResponse:
+    """Each setting has its own form, so that an old page cannot undo another operator's change."""
+
+    def arguments() -> list[Any]:
+        if "is_paused" in request.POST:
+            return [{"is_paused": bool(_number(request, "is_paused"))}]
+        return [{name: _number(request, name) for name in placement.SETTINGS if name in request.POST}]
+
+    return _order(request, audit.configure_balancer, arguments, "The balancer's settings are changed.")
+
+
+def _order(
+    request: HttpRequest, command: Callable[..., PlacementView], arguments: Callable[[], list[Any]], success: str
+) -> HttpResponse:
+    if not request.user.has_perm(OPERATE):
+        raise PermissionDenied
+    try:
+        run_in_worker(command, arguments(), request.user.get_username(), "admin")
+        messages.success(request, success)
+    except StoreError as error:
+        messages.error(request, str(error))
+    return redirect("shards")
+
+
+def _number(request: HttpRequest, name: str) -> int:
+    text = request.POST.get(name, "")
+    if not (text.isdecimal() and len(text) <= 18):
+        raise BadRequest(f"{name} must be a whole number of up to 18 digits; nothing was changed")
+    return int(text)
+
+
+urlpatterns = [
+    path("", index, name="shards"),
+    path("live/", index_live, name="shards-live"),
+    path("balancer/", configure, name="balancer"),
+    path("<str:name>/split/", split, name="shard-split"),
+    path("<str:name>/move/", move, name="replica-move"),
+]
