@@ -118,9 +118,15 @@ class GroupLeader(StatusCheck):
                 voters = len(group["members"])
                 up = sum(each["node"] in group["members"] and not each["stopped"] for each in group["replicas"])
                 error = "" if 2 * up > voters else f"; it lacks a quorum, with {up} of {voters} voters"
-                yield CheckSample(name, FAIL, f"{name} has no leader: it takes no writes{error}")
+                effect = "its outcomes and history are unavailable" if group.get("retired") else "it takes no writes"
+                yield CheckSample(name, FAIL, f"{name} has no leader: {effect}{error}")
             else:
                 yield CheckSample(name, OK, f"n{leader} leads {name}")
+
+
+def must_keep_up(group: dict[str, Any], replica: dict[str, Any]) -> bool:
+    """Only a voter must, and only once it has its rows from a split."""
+    return replica["node"] in group["members"] and replica.get("role") != "building"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,7 +155,7 @@ class ReplicaLag(StatusCheck):
         compared = {group["group"]: group.get("compared_ago_ms") for group in status["groups"]}
         for group in status["groups"]:
             for replica in group["replicas"]:
-                if replica["node"] not in group["learners"]:
+                if must_keep_up(group, replica):
                     of_node.setdefault(replica["node"], []).append((group["group"], replica))
         for node in status["nodes"]:
             yield (

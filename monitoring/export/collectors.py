@@ -15,7 +15,7 @@ from django.utils import timezone
 
 from monitoring import collect
 from monitoring.alerts.catalog import SEVERITIES
-from monitoring.checks.rules import CLUSTER, StatusPoll
+from monitoring.checks.rules import CLUSTER, StatusPoll, must_keep_up
 from monitoring.checks.states import SEVERITY
 from monitoring.health import overall
 from monitoring.models import FIRING, MINUTE, Alert, Heartbeat
@@ -69,14 +69,15 @@ def status_samples(poll: StatusPoll) -> Iterator[Sample]:
 
 def _group_samples(group: dict[str, Any]) -> Iterator[Sample]:
     name = group["group"]
-    voters = [replica for replica in group["replicas"] if replica["node"] not in group["learners"]]
+    voters = [replica for replica in group["replicas"] if replica["node"] in group["members"]]
     yield sample("txstore_group_has_leader", group["leader"] is not None, group=name)
     yield sample("txstore_group_voters", len(group["members"]), group=name)
     yield sample("txstore_group_voters_up", sum(not replica["stopped"] for replica in voters), group=name)
     if group.get("compared_ago_ms") is not None:
         yield sample("txstore_group_compared_seconds", group["compared_ago_ms"] / 1_000, group=name)
     for replica in voters:
-        yield sample("txstore_replica_lag_entries", replica["lag"], group=name, node=node_name(replica["node"]))
+        if must_keep_up(group, replica):
+            yield sample("txstore_replica_lag_entries", replica["lag"], group=name, node=node_name(replica["node"]))
 
 
 def _health_samples(poll: StatusPoll) -> Iterator[Sample]:

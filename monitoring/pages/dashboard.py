@@ -201,7 +201,7 @@ def _group(group: dict[str, Any], nodes: list[dict[str, Any]]) -> dict[str, Any]
     is_paxos = group["kind"] == "coordinator"
     return {
         "name": group["group"],
-        "kind": group["kind"],
+        "kind": "retired shard" if group.get("retired") else group["kind"],
         "leader": node_name(group["leader"]) if group["leader"] else "",
         "epoch": f"ballot {epoch >> 8}.{node_name(epoch & 255)}" if is_paxos else f"term {epoch}",
         "cells": cells,
@@ -214,6 +214,8 @@ def _replica(node: dict[str, Any], group: dict[str, Any], replica: dict[str, Any
     is_learner = node["node"] in group["learners"]
     if not is_learner and node["node"] not in group["members"]:
         return cell | {"kind": "none", "words": "no replica"}
+    if replica is None and is_learner and node["up"]:
+        return cell | {"words": "learns"}
     if replica is None:
         return cell | {"kind": "bad", "words": "not reached"}
     cell["title"] = f"slot {replica['applied_slot']} of {replica['applied_slot'] + replica['lag']} applied"
@@ -223,6 +225,8 @@ def _replica(node: dict[str, Any], group: dict[str, Any], replica: dict[str, Any
         return cell | {"kind": "leader", "words": "leader"}
     if is_learner:
         return cell | {"words": "learns"}
+    if replica["role"] == "building":
+        return cell | {"words": "builds its store"}
     if replica["lag"]:
         kind = "behind" if replica["lag"] >= LAG_HIGHLIGHTED else "ok"
         return cell | {"kind": kind, "words": f"{replica['lag']} behind"}

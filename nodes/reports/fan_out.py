@@ -27,6 +27,7 @@ from txstore.protocol.workload import TxnSearch, Workload
 PageCallback = Callable[[TxnSummaryPage | StoreError], None]
 
 WAIT_S = 0.75  # well below PROBE_INTERVAL_S, after which a client turns to another node
+TRANSITION_S, ASK_AGAIN_S = 0.6, 0.15  # a status waits this long for a group in transition, to avoid a false alarm
 NOTABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer
 PROBE = 0  # no fan-out has this number; the answer ends a node's silence before the next fan-out would leave it out
 STATUS_WAIT_MS, CATALOG_TICKS = 1_000, 40
@@ -86,18 +87,24 @@ class FanOut:
     # -- requests of clients
 
     def status(self, wide: bool, callback: Callable[[dict[str, Any] | StoreError], None]) -> None:
-        local = self._host.local_status(wide)
         if wide and self._driver() is None and self._host.node_id not in self._host.addresses:
             callback(Unavailable("this node asks to be let in, and knows nothing of the cluster yet"))
-            return
-        if not wide:
-            callback(local)
-            return
+        elif wide:
+            self._wide_status(self._time() + TRANSITION_S, callback)
+        else:
+            callback(self._host.local_status(False))
+
+    def _wide_status(self, deadline: float, callback: Callable[[dict[str, Any]], None]) -> None:
+        local = self._host.local_status(True)
 
         def on_gathered(responses: Responses) -> None:
             statuses = {node: response.status for node, response in responses.items()}
             since_ms = self._since(statuses)
-            callback(local | status.merged(statuses, self._host.addresses, since_ms, self._host.members()))
+            found = local | status.merged(statuses, self._host.addresses, since_ms, self._host.members())
+            if self._time() < deadline and status.is_in_transition(found):
+                self._host.call_later(ASK_AGAIN_S, lambda: self._wide_status(deadline, callback))
+            else:
+                callback(found)
 
         self._broadcast(messages.NodeStatusRequest, messages.NodeStatusResponse(0, local), on_gathered)
 

@@ -6,7 +6,7 @@
                 "version": "0.4.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0,
                 "postgres": {"icu": "153.128.46", "libc": "2.36", "extensions": "citext hstore"}}],
      "groups": [{"group": "s1", "kind": "shard", "leader": 2, "epoch": 7, "members": [2, 3, 1], "learners": [],
-                 "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000,
+                 "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000, "retired": false,
                  "replicas": [{"node": 2, "role": "leader", "applied_slot": 10, "last_slot": 10, "lag": 0,
                                "first_slot": 1, "stores_taken_over": 0, "stopped": ""}]}],
      "in_doubt": {"count": 0, "oldest_ms": 0},
@@ -27,6 +27,8 @@ Only a wide status has `nodes`, other nodes' groups, `per_second` (second, commi
 - A group's `leader` is null until it has applied its own first entry. `members` are the voters. `compared_ago_ms` is
   the time since a majority of replicas agreed on a part of the rows, and `whole_compared_ago_ms` the time since they
   finished comparing all rows. Each is null if that has not happened since the nodes that led the group started.
+- A shard that has split is `retired`, and is listed until it is deleted. A replica of its children has the role
+  `building` until it has its rows.
 - A replica's `lag` counts the chosen entries that it has not applied. `first_slot` is its oldest log entry.
   `stores_taken_over` counts the store copies that it received because it could not catch up from the log.
 - `oldest_ms` is the age of the oldest transaction in doubt at any serving leader.
@@ -97,6 +99,8 @@ def of_journal(journal: Journal, released: int) -> Status:
 def _of_group(group: Group) -> Status:
     log = group.log
     role = "leader" if group.served_epoch else "candidate" if log.is_leader else "follower"
+    if group.is_new_child:
+        role = "building"
     replica = {
         "node": group.node,
         "role": "stopped" if group.failure else role,
@@ -117,6 +121,7 @@ def _of_group(group: Group) -> Status:
         "learners": list(group.configuration.members.learners),
         "compared_ago_ms": _ago_ms(group, group.consistency.compared_at),
         "whole_compared_ago_ms": _ago_ms(group, group.consistency.fully_compared_at),
+        "retired": group.configuration.members.split is not None,
         "replicas": [replica],
     }
 
@@ -173,6 +178,18 @@ def merged(
         "per_second": merged_series(map(_seconds_by_our_clock, statuses.values())),
         "changes": merged_events(changes),
     }
+
+
+def is_in_transition(wide: Status) -> bool:
+    """Returns whether a group lacks its leader or a voter, although no node of it has failed. Each handover, move,
+    split and deletion looks like that for a moment, also because the nodes answer at different times."""
+    up = {node["node"] for node in wide["nodes"] if node["up"]}
+    for group in wide["groups"]:
+        voters, replicas = set(group["members"]), group["replicas"]
+        is_whole = group["leader"] and voters <= {each["node"] for each in replicas}
+        if not is_whole and voters <= up and not any(each["stopped"] for each in replicas):
+            return True
+    return False
 
 
 def _seconds_by_our_clock(response: Status) -> list[list[int]]:
@@ -262,6 +279,7 @@ def _merged_group(name: str, statuses: dict[int, Status], members: Members) -> S
         "epoch": max((group["epoch"] for group in found), default=0),
         "members": list(members.voters),
         "learners": list(members.learners),
+        "retired": members.split is not None,
         **{name: min(known, default=None) for name, known in ages.items()},
         "replicas": sorted(replicas, key=lambda replica: int(replica["node"])),
     }

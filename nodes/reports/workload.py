@@ -59,7 +59,9 @@ class WorkloadReport:
             return _cancel(driver, query)
         if isinstance(query, StatisticsRequest):
             return Workload(periods=driver.gateway.statistics.periods(query.after.get(driver.node, 0), driver.now))
-        led = [group for group in driver.groups.values() if participant_of(group.machine) and group.group != "s0"]
+        live = set(driver.shards.names)
+        self._sizes = {name: sizes for name, sizes in self._sizes.items() if name in live}
+        led = [group for group in driver.groups.values() if participant_of(group.machine) and group.group in live]
         for group in led:
             if driver.now >= self._measure_at.get(group.group, 0):
                 self._measure_at[group.group] = driver.now + MEASURE_MS // TICK_MS

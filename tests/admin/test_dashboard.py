@@ -72,7 +72,14 @@ def test_a_learner_is_shown_as_learning_or_as_unreachable() -> None:
     assert cells(context) == [("n1", "leader"), ("n2", "in step"), ("n3", "learns")]
     assert not context["groups"][0]["is_bad"]
     one["replicas"] = one["replicas"][:2]
-    assert cells(page_context(groups=[one]))[2] == ("n3", "not reached")
+    assert cells(page_context(groups=[one]))[2] == ("n3", "learns")  # its node has not started the replica yet
+    assert cells(page_context(groups=[one], nodes=[node(1), node(2), node(3, up=False)]))[2] == ("n3", "not reached")
+
+
+def test_in_a_large_cluster_a_group_lists_only_its_replicas() -> None:
+    child = group("s7", 1, 1, n2={"role": "building", "lag": 5_000})
+    context = page_context(groups=[child], nodes=[node(number) for number in range(1, 51)])
+    assert cells(context) == [("n1", "leader"), ("n2", "builds its store"), ("n3", "in step")]
 
 
 def test_leaving_and_waiting_nodes_are_shown_and_removed_nodes_are_not() -> None:

@@ -51,7 +51,7 @@ def test_add_node_waits_until_the_node_serves(cluster: FakeCluster) -> None:
         "n4 was added, but does not know it yet",
         "n4 does not answer",
         "n4 is copying the catalog",
-        "n4 is a member and serves. It takes over missing replicas and those of leaving nodes.",
+        "n4 is a member and serves. The balancer gives it its share of the replicas.",
     ]
     assert cluster.calls[0] == ("add_node", 4)
     logged = Operation.objects.get()

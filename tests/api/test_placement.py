@@ -87,7 +87,7 @@ def test_the_command_shows_nodes_groups_and_moves(cluster: FakeCluster) -> None:
     assert row(printed, "n3")[:5] == ["n3", "eu-2", "db02", "down", "3"]
     assert (row(printed, "s1")[-1], row(printed, "s4")[1]) == ("1500 (hot)", "retired")
     assert row(printed, "move s1") == ["move s1 from n1 to n4", "n4 has less data", "copying (25%)"]
-    assert printed.endswith("1 move is running.\ns2 cannot move while n3 is down\n")
+    assert printed.endswith("1 move is running.\ns2: it cannot move while n3 is down\n")
 
 
 def test_a_command_waits_until_its_order_is_done_or_cancelled(

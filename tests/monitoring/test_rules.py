@@ -99,6 +99,12 @@ def test_the_lag_of_a_learner_is_ignored():
     assert states("replica_lag", status(nodes=joined, groups=groups)) == {"n1": OK, "n2": WARN, "n3": OK, "n4": OK}
 
 
+def test_the_lag_of_a_replica_that_builds_its_store_or_has_moved_away_is_ignored():
+    child = group("s7", lags={2: 50_000, 3: 50_000}) | {"members": [1, 2]}
+    child["replicas"][1]["role"] = "building"
+    assert states("replica_lag", status(groups=[child])) == {"n1": OK, "n2": OK, "n3": OK}
+
+
 def test_a_removed_node_becomes_ok_and_is_then_dropped():
     cluster_status = StatusPoll(status(nodes=[node(1), node(3)], gone=[2]))
     for name in ("node_answers", "replica_lag", "disk_space", "clock_difference"):

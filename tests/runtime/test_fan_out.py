@@ -54,6 +54,7 @@ class FakeHost:
         self.node_id = 1
         self.addresses = {node: ("127.0.0.1", 7100 + node) for node in (1, 2, 3)}
         self.connected = {1, 2, 3}
+        self.groups: dict[str, Members] = {}
         self.older: set[int] = set()
         self.now_ms = 50_000
         self.clock_set_ms = 0
@@ -68,7 +69,7 @@ class FakeHost:
         return _Driver(self) if self.is_bootstrapped else None
 
     def members(self) -> dict[str, Members]:
-        return {"s1": Members((1, 2, 3))}
+        return self.groups
 
     def send_to_node(self, peer: int, message: Any) -> None:
         if message == NodeStatusRequest(PROBE):
@@ -135,6 +136,26 @@ def host() -> FakeHost:
 
 def up(status: dict[str, Any]) -> list[int]:
     return [node["node"] for node in status["nodes"] if node["up"]]
+
+
+@pytest.mark.parametrize(("ending", "groups"), [("deleted", 0), ("late", 1), ("node lost", 1)])
+def test_a_status_waits_a_moment_for_a_group_in_transition(host: FakeHost, ending: str, groups: int) -> None:
+    sent: list[Any] = []
+    host.groups, host.connected = {"s1": Members((1, 2))}, {1, 2}
+    host.fan_out.status(True, sent.append)
+    host.answer_status(2)
+    assert sent == []
+    host.sent.clear()
+    if ending == "deleted":
+        host.groups = {}
+    elif ending == "late":
+        host.now_ms += 1_000
+    else:
+        host.connected = {1}
+    host.timers[-1][1]()
+    if host.sent:
+        host.answer_status(2)
+    assert [len(status["groups"]) for status in sent] == [groups]
 
 
 def test_one_lost_answer_does_not_drop_a_node_from_the_next_status(host: FakeHost) -> None:

@@ -29,7 +29,7 @@ def placement(nodes: int = 4, shards: int = 3) -> PlacementView:
         MoveInfo(2, "move", "s1", 1, 4, "n4 has less data", "running", NOW_MS, 0, "copying", 25 * MIB, 100 * MIB),
         MoveInfo(1, "split", retired.group, 0, 0, "it is too large", "done", NOW_MS - 9_000, NOW_MS - 5_000),
     ]
-    obstacles = [Obstacle("s2", "s2 cannot move while n3 is down")]
+    obstacles = [Obstacle("s2", "it cannot move while n3 is down")]
     found = [_node(node, groups[1:]) for node in range(1, nodes + 1)]
     return PlacementView(found, [*groups, retired], moves, obstacles, BalancerSettings(replicas=3), False)
 

@@ -3,6 +3,7 @@
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import (
     ADD_REPLICA,
+    DOWN,
     LEADER,
     MOVE,
     REMOVE_REPLICA,
@@ -56,6 +57,8 @@ def summary(view: PlacementView) -> str:
         return f"The balancer is paused, but {moves}." if count else "The balancer is paused."
     if count:
         return f"{moves}."
+    if down := [node_name(each.node) for each in view.nodes if each.state == DOWN]:
+        return f"The balancer waits for {', '.join(down)} to return."
     if view.obstacles:
         return "The balancer cannot do all that is needed."
     return "The cluster is balanced." if view.is_settled else "The balancer is preparing its next move."

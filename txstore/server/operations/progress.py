@@ -36,8 +36,8 @@ def wait_for_placement(console: Console, pending: Callable[[PlacementView], str]
 def wait_for_group(
     console: Console, name: str, is_done: Callable[[GroupPlacement | None], bool], timeout: float
 ) -> None:
-    """Waits for the order that was just given. It judges by the group, which is None once it is deleted, because a
-    new leader of `s0` does not know the moves that have ended. Raises CommandError if the order is cancelled."""
+    """Waits for the order that was just given. It judges by the group, which is None once it is deleted, because the
+    view keeps few moves that have ended. Raises CommandError if the order is cancelled."""
 
     def pending(view: PlacementView) -> str:
         if is_done(next((group for group in view.groups if group.group == name), None)):

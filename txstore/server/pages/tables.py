@@ -122,7 +122,9 @@ def _context(request: HttpRequest) -> dict[str, Any]:
         answer, shards = _sizes.get(fresh_s=1), store.cluster().shards(TIMEOUT_S)
     except StoreError as error:
         return {"tables": {}, "error": str(error)}
-    figures = {each["name"]: each for each in usage.tables(period_context(request)["interval"], answer.sizes)}
+    live = {shard.name for shard in shards}
+    sizes = [each for each in answer.sizes if each.shard in live]  # the two answers may lie on both sides of a split
+    figures = {each["name"]: each for each in usage.tables(period_context(request)["interval"], sizes)}
     return {"tables": tables, "answer": answer, "figures": figures, "shard_count": len(shards) - 1}
 
 

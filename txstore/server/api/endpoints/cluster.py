@@ -18,7 +18,7 @@ GroupName = Annotated[str, matching("[cs][0-9]+")]
 
 class Replica(Struct):
     node: NodeNumber
-    role: Literal["leader", "candidate", "follower", "stopped"]
+    role: Literal["leader", "candidate", "follower", "building", "stopped"]
     applied_slot: Count
     chosen_slot: Count
     last_slot: Count
@@ -36,6 +36,7 @@ class Group(Struct):
     compared_ago_ms: Annotated[int | None, doc("The time since the replicas last compared some rows.")]
     whole_compared_ago_ms: Annotated[int | None, doc("The time since they finished comparing all rows.")]
     replicas: list[Replica]
+    retired: Annotated[bool, doc("The shard has split, and will be deleted.")] = False
 
 
 class Node(Struct):

@@ -23,5 +23,5 @@ def run(console: Console, node: int, no_wait: bool, timeout: float, **_: Any) ->
         console.print(f"{name} was added.")
         return
     progress.wait(console, lambda status: members.joining_progress(status, node), timeout)
-    message = "is a member and serves. It takes over missing replicas and those of leaving nodes."
+    message = "is a member and serves. The balancer gives it its share of the replicas."
     console.print(f"{name} {message}", soft_wrap=True)

@@ -30,7 +30,7 @@ def run(console: Console, wait: bool, timeout: float, **_: Any) -> None:
         console.print(_moves(view))
     console.print(placement.summary(view))
     for obstacle in view.obstacles:
-        console.print(obstacle.message, style="yellow", markup=False, soft_wrap=True)
+        console.print(f"{obstacle.group}: {obstacle.message}", style="yellow", markup=False, soft_wrap=True)
 
 
 def _nodes(view: PlacementView) -> Table:

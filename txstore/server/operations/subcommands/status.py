@@ -40,7 +40,8 @@ def _groups(status: dict[str, Any]) -> Table:
     for group in status["groups"]:
         leader = f"n{group['leader']}" if group["leader"] else "[red]none"
         lags = "  ".join(_lag(replica) for replica in group["replicas"]) or "[red]no replica answers"
-        table.add_row(group["group"], group["kind"], leader, str(group["epoch"]), lags)
+        kind = "retired shard" if group.get("retired") else group["kind"]
+        table.add_row(group["group"], kind, leader, str(group["epoch"]), lags)
     return table
 
 
