@@ -1,6 +1,6 @@
 """`python -m txstore.server.agent` runs on each host of a cluster on several (docs/architecture/19-hosts.md).
 
-It makes this host's node a member, and copies the list of hosts and the shared settings from the store into the data
+It makes this host's nodes members, and copies the list of hosts and the shared settings from the store into the data
 directory. Over HTTPS, it admits joining hosts, and tells the admin of other hosts about its programs.
 
 *Invariants*: only a request with a valid join token gets secrets. SQL and REST do not depend on the agent.
@@ -63,32 +63,35 @@ class Membership:
     def _join(self, cluster: Cluster) -> bool:
         """Takes the next step, and returns whether it was the last. Each can be repeated."""
         host, status = self._host, cluster.status()
-        if any(node == host.node for node, *_ in status["waiting"]):
+        own = host.node_ports.keys() - status["gone"]
+        for node in sorted(own.intersection(node for node, *_ in status["waiting"])):
             with store.operator_client() as operator:
-                operator.add_node(host.node)
-        if not any(each["node"] == host.node and each["ready"] for each in status["nodes"]):
+                operator.add_node(node)
+        if not own or not own <= {each["node"] for each in status["nodes"] if each["ready"]}:
             return False
-        if former := registry.predecessors(status, host):
+        if former := registry.predecessors(status, host, self._data_dir.hosts()):
+            is_one_for_one = all(each.nodes == 1 for each in (host, *self._data_dir.hosts()))
+            staying = len(status["nodes"]) - len(status["leaving"])
             with store.operator_client() as operator:
-                if len(status["nodes"]) - len(status["leaving"]) > self._data_dir.topology().replicas:
+                if is_one_for_one and staying > self._data_dir.topology().replicas:
                     operator.replace_node(former[0], host.node)
-                else:  # the groups had vacancies, which this node fills anyway
+                else:  # the balancer chooses the nodes that fill the vacancies
                     operator.remove_node(former[0], True)
             return False
         registry.register(cluster, host, self._data_dir.shared_settings())
-        logger.info("n%d is a member of the cluster", host.node)
+        for node in sorted(own):
+            logger.info("n%d is a member of the cluster", node)
         return True
 
     def sync(self, cluster: Cluster) -> None:
         with self._lock:
             hosts, variables = registry.read(cluster)
             gone = cluster.status(wide=False)["gone"]
-            write_if_changed(
-                self._data_dir.hosts_file, f"[{','.join(each.as_json() for each in hosts if each.node not in gone)}]"
-            )
+            members = [each for each in hosts if each.node_ports.keys() - gone]
+            write_if_changed(self._data_dir.hosts_file, f"[{','.join(each.as_json() for each in members)}]")
             write_if_changed(self._data_dir.settings_file, json.dumps(variables))
         for host in hosts:
-            if host.node in gone:
+            if host not in members:
                 registry.unregister(cluster, host.node)
 
 
@@ -159,18 +162,19 @@ class AgentHandler(BaseHTTPRequestHandler):
     def _admit(self, data_dir: DataDir, host: Host) -> setup.JoinResponse:
         self.server.membership.sync(store.cluster())
         data_dir.authority()  # without its key, the new host could not issue its certificates
-        self._check_reachable(host)
+        for port in host.node_ports.values():
+            self._check_reachable(host, port)
         names = list(dict.fromkeys([*data_dir.require_host().names, *host.names]))
         host = registry.admit(store.cluster(), replace(host, names=names))
-        logger.info("admitted %s as n%d; it asked from %s", host.address, host.node, self.client_address[0])
+        logger.info("admitted %s as %s; it asked from %s", host.address, host.node_names, self.client_address[0])
         files = {file.name: file.read_text() for file in setup.shared_files(data_dir) if file.exists()}
         return setup.JoinResponse(host, data_dir.topology(), files)
 
-    def _check_reachable(self, host: Host) -> None:
+    def _check_reachable(self, host: Host, port: int) -> None:
         """The groups would wait for a member that they cannot reach. A new name may take a while to resolve."""
-        address, advice = host.at(host.node_port), "check --address and the firewall"
+        address, advice = host.at(port), "check --address and the firewall"
         try:
-            with socket.create_connection((host.address, host.node_port), setup.CONNECT_TIMEOUT_S) as probe:
+            with socket.create_connection((host.address, port), setup.CONNECT_TIMEOUT_S) as probe:
                 is_this_host = ip_address(probe.getpeername()[0]).is_loopback
         except OSError as error:
             raise Unavailable(f"it cannot reach {address} ({error}); {advice}") from error

@@ -46,10 +46,11 @@ def cluster() -> Cluster:
 
 @cache
 def own_node() -> Cluster:
-    """Returns a client that uses only this host's node. The data directory must be that of a host."""
+    """Returns a client that uses only this host's nodes. The data directory must be that of a host."""
     host = settings.DATA_DIR.host()
     loopback = "[::1]" if ":" in host.address else "127.0.0.1"  # this works without a network and without DNS
-    return Cluster.connect(f"{loopback}:{host.node_port}", secret=settings.DATA_DIR.cluster_secret_file)
+    addresses = ",".join(f"{loopback}:{port}" for port in host.node_ports.values())
+    return Cluster.connect(addresses, secret=settings.DATA_DIR.cluster_secret_file)
 
 
 def on_behalf_of(user: AbstractBaseUser, database: str = DEFAULT_DATABASE) -> Cluster:

@@ -17,14 +17,16 @@ import psycopg
 import pytest
 from django.core.management import CommandError, call_command
 
+from nodes.core.locality import Locality
+from nodes.runtime.config import load
 from tests.support.cluster import ROOT, free_ports
 from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server import agent
 from txstore.server.config import shared_settings
 from txstore.server.config.authority import Authority
-from txstore.server.config.data_dir import DataDir, DataDirError, Host
-from txstore.server.hosts import registry, reports, rpc, tokens
+from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
+from txstore.server.hosts import registry, reports, rpc, setup, tokens
 from txstore.server.launcher import up
 from txstore.server.operations.subcommands import configure
 from txstore.server.pgwire import admin_client
@@ -83,6 +85,8 @@ def empty(tmp_path) -> DataDir:
         (["init", "--address=db1:7101"], "without a port"),
         (["init", "--address=db1", '--name=a"b'], "not a host's name"),
         (["init", "--address=db1", f"--authority={__file__}"], "cannot be used"),
+        (["init", "--address=db1", "--nodes=0"], "from 1 to 32 nodes"),
+        (["init", "--address=db1", '--zone=a"b'], "A zone has"),
         (["join", "abc"], "not a join token"),
         (["join", f"{'0' * 32}.{'0' * 64}@127.0.0.1:1", "--timeout=0"], "does not answer"),
     ],
@@ -115,6 +119,19 @@ def test_a_repeated_join_replaces_both_the_dead_node_and_its_own_failed_attempt(
     host = replace(host, replaces=registry._replaced_node(status, host))
     assert registry.predecessors(status, host) == [2, 4]
     assert registry.predecessors(status | {"gone": [2], "leaving": [[4, 5]]}, host) == []
+
+
+def test_each_node_of_a_host_has_its_own_ports_and_the_same_locality(empty: DataDir) -> None:
+    empty.path.mkdir()
+    setup.create_first(empty, host := Host(1, "db1", nodes=3, zone="east"), Topology(nodes=1), {}, "")
+    empty.create(empty.topology(), {}, 9101)
+    configs = [load(empty.node_config(node)) for node in empty.host_nodes()]
+    assert [(each.listen[1], each.metrics[1]) for each in configs] == [(7101, 9101), (7102, 9102), (7103, 9103)]
+    assert {each.locality for each in configs} == {Locality("db1", "east")}
+    configs[0].removed_file.touch()
+    assert empty.host_nodes() == [2, 3]
+    status = {"nodes": [], "gone": [1], "leaving": []}
+    assert registry.predecessors(status, Host(4, "db2", replaces=3), [host]) == [2, 3]
 
 
 def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir) -> None:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 FORMAT = 1
 MAX_NODE = 255
+MAX_NODES_PER_HOST = 32
 PROJECT = Path(__file__).resolve().parents[3]
 # In a wheel, documentation and templates are inside the package. In a checkout, they are next to it.
 IS_INSTALLED = (PROJECT / "txstore" / "docs").is_dir()
@@ -62,7 +63,10 @@ class Topology:
 class Host:
     """Describes one host of a cluster on several. `address` is the name or IP address at which the other hosts reach
     it. Its certificates are also valid for `names`, such as that of a load balancer. Its node takes the place of the
-    node `replaces`, unless that is 0. The constructor raises DataDirError for an unusable name."""
+    node `replaces`, unless that is 0. The constructor raises DataDirError for an unusable value.
+
+    It runs `nodes` nodes, with consecutive numbers from `node` and consecutive ports from `node_port`.
+    """
 
     node: int
     address: str
@@ -72,11 +76,30 @@ class Host:
     web_port: int = 8000
     sql_port: int = 5433
     replaces: int = 0
+    nodes: int = 1
+    zone: str = ""
 
     def __post_init__(self) -> None:
         for name in (self.address, *self.names):
             if not _is_host_name(name):
                 raise DataDirError(f"{name!r} is not a host's name in lower case, nor its IP address without a port.")
+        if not 1 <= self.nodes <= MAX_NODES_PER_HOST:
+            raise DataDirError(f"A host runs from 1 to {MAX_NODES_PER_HOST} nodes, not {self.nodes}.")
+        if not re.fullmatch(r"[A-Za-z0-9_.:-]{0,253}", self.zone):
+            raise DataDirError(f"A zone has at most 253 letters, digits and the signs _ . : -, unlike {self.zone!r}.")
+
+    @property
+    def node_ports(self) -> dict[int, int]:
+        """Maps the numbers of its nodes, including removed ones, to their ports."""
+        return {self.node + index: self.node_port + index for index in range(self.nodes)}
+
+    @property
+    def node_addresses(self) -> dict[int, str]:
+        return {node: self.at(port) for node, port in self.node_ports.items()}
+
+    @property
+    def node_names(self) -> str:
+        return f"n{self.node}" if self.nodes == 1 else f"n{self.node} to n{self.node + self.nodes - 1}"
 
     def as_json(self) -> str:
         return json.dumps(asdict(self))
@@ -188,6 +211,11 @@ class DataDir:
             raise DataDirError(f"This needs a host that `{MANAGE} init` or `join` has set up, and {self.path} is none.")
         return host
 
+    def host_nodes(self) -> list[int]:
+        """Returns this host's nodes that were not removed, or else its first one, which says so when it is started."""
+        host = self.require_host()
+        return [node for node in host.node_ports if not self.was_removed(node)] or [host.node]
+
     def shared_settings(self) -> dict[str, str]:
         """Returns the variables that all hosts share, as this one last read them from the store."""
         return json.loads(self.settings_file.read_text()) if self.exists() and self.settings_file.exists() else {}
@@ -201,7 +229,7 @@ class DataDir:
         if self.nodes_at:
             return self.nodes_at
         if own := self.host():  # the list lacks this host until it has joined
-            return list(dict.fromkeys(host.at(host.node_port) for host in (*self.hosts(), own)))
+            return list(dict.fromkeys(at for host in (*self.hosts(), own) for at in host.node_addresses.values()))
         if not self.has_cluster():
             return []
         known = self._initial_addresses() | self.joined_addresses()
@@ -211,7 +239,7 @@ class DataDir:
         """Returns the arguments of `Cluster.connect` for the servers, or {} before the first `up`. A host prefers its
         own node once that is a member."""
         host, addresses = self.host(), ",".join(self.node_addresses())
-        local = host.at(host.node_port) if host and host in self.hosts() else ""
+        local = host.node_addresses[self.host_nodes()[0]] if host and host in self.hosts() else ""
         return {"addresses": addresses, "secret": self.cluster_secret_file, "local_node": local} if addresses else {}
 
     def credential_file(self, role: str) -> Path:
@@ -328,19 +356,23 @@ class DataDir:
             write_atomically(self.node_config(node), config)
 
     def _configure_host(self, host: Host, topology: Topology, metrics_port: int) -> None:
-        """Writes the configuration of a host's only node. It must name n1, even after that was removed."""
-        peers = {each.node: each.at(each.node_port) for each in self.hosts()}
+        """Writes the configurations of a host's nodes. They must name n1, even after that was removed."""
+        peers = {node: at for each in self.hosts() for node, at in each.node_addresses.items()}
         initial = {1: peers.pop(1, NO_ADDRESS)}
-        peers.pop(host.node, None)
-        addresses = {"listen": with_port(host.listen, host.node_port), "advertise": host.at(host.node_port)}
-        (self.node_folder(host.node) / "data").mkdir(parents=True, exist_ok=True)
-        text = self._config_text(host.node, topology, addresses, metrics_port, initial, peers)
-        write_atomically(self.node_config(host.node), text)
+        # Nodes at a loopback address would otherwise count as separate hosts.
+        locality = {"host": host.address if host.nodes > 1 else "", "zone": host.zone}
+        for node in self.host_nodes():
+            own = {"listen": with_port(host.listen, host.node_ports[node]), "advertise": host.node_addresses[node]}
+            others = {other: at for other, at in peers.items() if other != node}
+            (self.node_folder(node) / "data").mkdir(parents=True, exist_ok=True)
+            port = metrics_port and metrics_port + node - host.node
+            text = self._config_text(node, topology, own | locality, port, initial, others)
+            write_atomically(self.node_config(node), text)
 
     def check_can_join(self, node: int) -> None:
         """Raises DataDirError if a new node cannot have this number."""
         if self.host():
-            raise DataDirError(f"Each host runs one node: add a host with `{MANAGE} cluster join-token`.")
+            raise DataDirError(f"A host keeps its number of nodes: add a host with `{MANAGE} cluster join-token`.")
         if not self.has_cluster():
             raise DataDirError(f"{self.path} holds no cluster that a node could join: run `{UP}` first.")
         initial = self._initial_addresses()

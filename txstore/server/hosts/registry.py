@@ -1,13 +1,13 @@
 """Keeps the list of hosts, and the settings that they share, in the store.
 
-*Invariant*: a node number is given once, because its row is never deleted. The row has a description only while
-the node is a member.
+*Invariant*: a node number is given once, because its row is never deleted. The row of a host's first node has its
+description, as long as one of its nodes is a member.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -55,26 +55,29 @@ def configure(cluster: Cluster, changes: Mapping[str, str]) -> None:
 
 
 def admit(cluster: Cluster, host: Host) -> Host:
-    """Returns a joining host with its node's number, and with the node that it replaces. Raises DataDirError if it
-    cannot join."""
+    """Returns a joining host with its first node's number, and with a node that it replaces. Raises DataDirError if
+    it cannot join."""
     status = cluster.status()
     replaces = _replaced_node(status, host)
     used = [*status["gone"], *(each["node"] for each in status["nodes"]), *(each[0] for each in status["waiting"])]
 
     def reserve(txn: Transaction) -> int:
         node = max(used + [row[0] for row in txn.query(_HOSTS)]) + 1
-        if node > MAX_NODE:
+        if node + host.nodes - 1 > MAX_NODE:
             raise DataDirError(f"The cluster has used all {MAX_NODE} node numbers: restore a backup into a new one.")
-        txn.execute("INSERT INTO txstore_system_hosts VALUES ($1, NULL)", [node])
+        for each in range(node, node + host.nodes):
+            txn.execute("INSERT INTO txstore_system_hosts VALUES ($1, NULL)", [each])
         return node
 
     return replace(host, node=cluster.run(reserve, timeout=TIMEOUT_S), replaces=replaces)
 
 
-def predecessors(status: dict[str, Any], host: Host) -> list[int]:
-    """Returns the members that this host must still replace. After a failed join, several may have its address."""
+def predecessors(status: dict[str, Any], host: Host, hosts: Sequence[Host] = ()) -> list[int]:
+    """Returns the members that this host must still replace. After a failed join, several may have its address. It
+    replaces all nodes of one of the `hosts`, or none."""
     earlier = [each for each in status["nodes"] if each["node"] < host.node]
-    found = {each["node"] for each in earlier if each["address"] == host.at(host.node_port) and not each["up"]}
+    found = {each["node"] for each in earlier if each["address"] in host.node_addresses.values() and not each["up"]}
+    found.update(node for each in hosts if host.replaces in each.node_ports for node in each.node_ports)
     return sorted({*found, host.replaces} - {0, *status["gone"], *dict(status["leaving"])})
 
 
@@ -85,7 +88,7 @@ def _replaced_node(status: dict[str, Any], host: Host) -> int:
         names = ", ".join(each["name"] for each in members.values())
         raise DataDirError(f"n{host.replaces} cannot be replaced, because the members are {names}.")
     for node, member in sorted(members.items(), reverse=True):
-        if member["address"] == host.at(host.node_port):
+        if member["address"] in host.node_addresses.values():
             if member["up"] or (host.replaces and members[host.replaces]["up"]):
                 raise DataDirError(f"n{node} has the address {member['address']}: name another one with --address.")
             return host.replaces or node

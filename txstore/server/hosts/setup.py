@@ -10,6 +10,7 @@ import json
 import socket
 import ssl
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -70,7 +71,9 @@ def request_join(token: JoinToken, host: Host) -> JoinResponse:
     if tokens.digest(authority) != token.fingerprint:
         message = f"The host at {token.agent} has another authority than the join token names. {tokens.ADVICE}"
         raise rpc.AgentError(message, is_retryable=False)
-    with socket.create_server((host.listen, host.node_port), family=host.family):  # the agent tries this port
+    with ExitStack() as listeners:
+        for port in host.node_ports.values():  # the agent tries these ports
+            listeners.enter_context(socket.create_server((host.listen, port), family=host.family))
         return rpc.call(token.agent, rpc.trusting(authority), "/join", token.secret, host, JoinResponse, JOIN_TIMEOUT_S)
 
 

@@ -78,6 +78,10 @@ class UpOptions:
     def loopback(self) -> str:
         return "::1" if self.host and ":" in self.host.listen else "127.0.0.1"
 
+    @property
+    def local_nodes(self) -> int:
+        return self.host.nodes if self.host else self.topology.nodes
+
     def addresses(self) -> dict[int, str]:
         return {node: f"127.0.0.1:{self.node_port + node - 1}" for node in range(1, self.topology.nodes + 1)}
 
@@ -123,14 +127,16 @@ def _host_options(environment: Mapping[str, str], host: Host, topology: Topology
     return replace(options, metrics_port=_metrics_port(environment, options))
 
 
-def new_host(environment: Mapping[str, str], address: str, names: list[str]) -> Host:
+def new_host(environment: Mapping[str, str], address: str, names: list[str], nodes: int, zone: str) -> Host:
     """Describes this machine as the host of n1. Raises DataDirError if a name or a port cannot be used."""
     ports = {
         field: _integer(environment, name, getattr(Host, field), 1, MAX_PORT) for field, name in HOST_PORTS.items()
     }
     if len(set(ports.values())) < len(ports):
         raise DataDirError(f"{', '.join(HOST_PORTS.values())} must all differ.")
-    host = Host(1, address, names, **ports)
+    host = Host(1, address, names, nodes=nodes, zone=zone, **ports)
+    if any(port > MAX_PORT or port in ports.values() for port in list(host.node_ports.values())[1:]):
+        raise DataDirError(f"{nodes} nodes need as many unused ports from TXSTORE_NODE_PORT={host.node_port} on.")
     check_ports(_host_options(environment, host, Topology(nodes=1)))
     return host
 
@@ -154,7 +160,7 @@ def _sql_port(environment: Mapping[str, str], options: UpOptions) -> int:
 
 def _metrics_port(environment: Mapping[str, str], options: UpOptions) -> int:
     """Returns the metrics port of n1, or 0 for none. A default that does not fit beside the other ports becomes 0."""
-    nodes, highest, default = options.topology.nodes, MAX_PORT - MAX_NODE, options.node_port + METRICS_PORT_OFFSET
+    nodes, highest, default = options.local_nodes, MAX_PORT - MAX_NODE, options.node_port + METRICS_PORT_OFFSET
     port = _integer(environment, "TXSTORE_METRICS_PORT", default if default <= highest else 0, 0, highest)
     if not port or (abs(port - options.node_port) >= nodes and not port <= options.web_port < port + nodes):
         return port
@@ -219,6 +225,7 @@ def check_ports(options: UpOptions) -> None:
     ports = {options.web_port: "TXSTORE_WEB_PORT", options.sql_port: "TXSTORE_SQL_PORT", **assigned}
     if options.host:
         ports = {getattr(options.host, field): variable for field, variable in HOST_PORTS.items()}
+        ports |= dict.fromkeys(options.host.node_ports.values(), HOST_PORTS["node_port"])
     for port, variable in ports.items():
         while not is_free(port):
             if time.monotonic() > deadline:
@@ -267,7 +274,7 @@ def _take_lock(data_dir: DataDir, file: TextIO) -> None:
 
 def programs(data_dir: DataDir, options: UpOptions, with_celery: bool = True) -> list[Program]:
     """Returns all programs of the cluster, starting with the nodes that have not been removed."""
-    nodes = [options.host.node] if options.host else [*data_dir.initial_nodes(), *data_dir.joining_nodes()]
+    nodes = data_dir.host_nodes() if options.host else [*data_dir.initial_nodes(), *data_dir.joining_nodes()]
     return [*(_node(data_dir, number, options.restart_s) for number in nodes), *_services(data_dir, with_celery)]
 
 
@@ -354,14 +361,16 @@ def joining_reason(data_dir: DataDir, host: Host | None) -> str:
     """Returns "" unless this host is still becoming a member."""
     if host is None or host in data_dir.hosts():
         return ""
-    return f"n{host.node} is joining; the other hosts must be able to reach {host.at(host.node_port)}"
+    addresses = ", ".join(host.node_addresses.values())
+    return f"joining as {host.node_names}; the other hosts must be able to reach {addresses}"
 
 
 def check_is_member(host: Host | None, states: list[ProgramState]) -> None:
-    """Raises NotAMember if this host's node has left its cluster, so that its servers stop too."""
-    if host and states[0].code == EXIT_NOT_A_MEMBER:
+    """Raises NotAMember if all nodes of this host have left their cluster, so that its servers stop too."""
+    names = [f"n{node}" for node in host.node_ports] if host else []
+    if host and all(state.code == EXIT_NOT_A_MEMBER for state in states if state.name in names):
         raise NotAMember(
-            f"n{host.node} no longer belongs to the cluster, so this host has stopped; {states[0].log} says why."
+            f"{states[0].name} no longer belongs to the cluster, so this host has stopped; {states[0].log} says why."
             f" To use the host again, run `{MANAGE} reset`, and join with a new token."
         )
 

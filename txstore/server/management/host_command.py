@@ -25,6 +25,8 @@ class HostCommand(BaseCommand):
         parser.add_argument(
             "--name", action="append", default=[], help="another name for its certificate, such as a load balancer's"
         )
+        parser.add_argument("--nodes", type=int, default=1, help="how many nodes it runs, on consecutive ports (1)")
+        parser.add_argument("--zone", default="", help="its rack or data centre; replicas are spread over the zones")
         parser.add_argument("--no-start", action="store_true", help="only set the host up; `up` then starts it")
 
     def handle(self, *, no_start: bool, **options: Any) -> None:
@@ -53,7 +55,7 @@ class HostCommand(BaseCommand):
         if host is None or address not in ("", host.address):
             holds = f"the host {host.address}" if host else "a cluster on one machine"
             raise DataDirError(f"{data_dir.path} holds {holds}: name an empty directory in TXSTORE_HOME.")
-        self.stdout.write(f"This host is set up already, as n{host.node}, so the arguments are not used.")
+        self.stdout.write(f"This host is set up already, as {host.node_names}, so the arguments are not used.")
 
 
 @contextmanager

@@ -21,14 +21,16 @@ class Command(HostCommand):
         super().add_arguments(parser)
         parser.add_argument("--authority", type=Path, help="a PEM file with the key and certificate of your own CA")
 
-    def set_up(self, data_dir: DataDir, *, address: str, name: list[str], authority: Path | None, **_: Any) -> None:
+    def set_up(self, data_dir: DataDir, *, address: str, authority: Path | None, **options: Any) -> None:
         if not address:
             raise DataDirError("--address is missing: give the name or IP address at which other hosts reach this one.")
-        host = up.new_host(os.environ, address, name)
+        host = up.new_host(os.environ, address, options["name"], options["nodes"], options["zone"])
         topology = up.topology_of_hosts(os.environ)
         variables = shared_settings.of(with_secret_files(os.environ))
         ca = setup.read_authority(authority) if authority else ""
         with creating(data_dir):
             setup.create_first(data_dir, host, topology, variables, ca)
-            self.stdout.write(f"Created a cluster, with this host as n1. It needs {topology.replicas} hosts.")
+            self.stdout.write(
+                f"Created a cluster, with this host as {host.node_names}. It needs {topology.replicas} hosts."
+            )
             self.stdout.write(tokens.instructions(tokens.issue(data_dir)))

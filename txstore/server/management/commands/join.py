@@ -24,17 +24,18 @@ class Command(HostCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         super().add_arguments(parser)
         parser.add_argument("token", nargs="?", help=f"from `init` or `cluster join-token` (default: {TOKEN_VARIABLE})")
-        parser.add_argument("--replace", type=node_number, default=0, help="the node whose place it takes, such as n2")
+        parser.add_argument("--replace", type=node_number, default=0, help="a node of the host that it replaces: n2")
         parser.add_argument("--timeout", type=float, default=120.0, help="seconds to wait for the cluster (120)")
 
     def set_up(self, data_dir: DataDir, **options: Any) -> None:
         token = JoinToken.parse(options["token"] or os.environ.get(TOKEN_VARIABLE, ""))
-        host = up.new_host(os.environ, options["address"] or setup.own_address(token.agent), options["name"])
+        address = options["address"] or setup.own_address(token.agent)
+        host = up.new_host(os.environ, address, options["name"], options["nodes"], options["zone"])
         response = self._request(token, replace(host, replaces=options["replace"]), options["timeout"])
         with creating(data_dir):
             setup.create(data_dir, response)
         replaces = f", and replaces n{response.host.replaces}" if response.host.replaces else ""
-        self.stdout.write(f"This host joins as n{response.host.node} at {host.address}{replaces}.")
+        self.stdout.write(f"This host joins as {response.host.node_names} at {host.address}{replaces}.")
 
     def _request(self, token: JoinToken, host: Host, timeout_s: float) -> setup.JoinResponse:
         """Waits for the other host, which may still be starting."""
