@@ -23,7 +23,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-head
 HOSTS_PACKAGES := iproute2 nftables tcpdump
 
 .PHONY: hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
-	noisy-neighbor failover soak bench analytics coordination leases django-suite sql-random sql-logic sql-django \
+	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps
 
 help:
@@ -38,6 +38,7 @@ help:
 	@echo "make compiled       compile the nodes for their next start; needs gcc and python3-dev"
 	@echo "make analytics      compute over one snapshot of the running cluster with Arrow, MapReduce and Spark; installs Spark"
 	@echo "make bench          run the benchmarks, side by side with PostgreSQL (ARGS=\"--only shop\")"
+	@echo "make capacity       measure the work of the busiest node, with 3 to 50 nodes"
 	@echo "make coordination   measure locks and notifications beside etcd and ZooKeeper; needs root to install them"
 	@echo "make tpcc           run TPC-C's transactions, and check its consistency conditions (ARGS=\"--warehouses 2\")"
 	@echo "make tpch           compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
@@ -209,6 +210,9 @@ tpch: venv
 
 bench: packages compiled
 	$(PYTHON) -m benchmarks $(ARGS)
+
+capacity: compiled
+	$(PYTHON) -m benchmarks.capacity $(ARGS)
 
 coordination: compiled
 	@sh txstore/bootstrap.sh packages etcd-server zookeeper

@@ -24,9 +24,9 @@ def cpu_s(pid: int) -> float:
     return times.user + times.system
 
 
-def cpu_percent(pids: Iterable[int], seconds: float) -> float:
-    """Measures the CPU use of these processes and their descendants over the next `seconds`, in % of one core. It
-    leaves out those that end meanwhile, as idle workers do."""
+def cpu_stopwatch(pids: Iterable[int]) -> Callable[[], float]:
+    """Returns a function for the CPU seconds that these processes and their descendants have used since this call. It
+    leaves out those that have ended meanwhile, as idle workers do."""
     chosen = list(pids)
 
     def by_process() -> dict[int, float]:
@@ -36,9 +36,15 @@ def cpu_percent(pids: Iterable[int], seconds: float) -> float:
                 found[pid] = cpu_s(pid)
         return found
 
-    started, before = time.monotonic(), by_process()
+    before = by_process()
+    return lambda: sum(used - before.get(pid, 0.0) for pid, used in by_process().items())
+
+
+def cpu_percent(pids: Iterable[int], seconds: float) -> float:
+    """Measures the CPU use of these processes and their descendants over the next `seconds`, in % of one core."""
+    started, used_s = time.monotonic(), cpu_stopwatch(pids)
     time.sleep(seconds)
-    return sum(used - before.get(pid, 0.0) for pid, used in by_process().items()) / (time.monotonic() - started) * 100
+    return used_s() / (time.monotonic() - started) * 100
 
 
 def is_compiled(pid: int) -> bool:

@@ -10,6 +10,7 @@ import msgspec
 
 MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own frame
 MIN_ELECTION_TIMEOUT_MS = 800  # the cores' own timeout (`Timing`), which a configuration can only extend
+ORACLE_GROUP = "c1"  # its leader issues the timestamps
 SYSTEM_SHARD = "s0"  # holds the catalog and the cluster's membership
 
 

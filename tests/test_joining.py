@@ -227,7 +227,7 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     data_dir: DataDir, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.DATA_DIR = data_dir
-    for name, begin in (("_cluster", None), ("_previous", None), ("_options", {}), ("REFRESH_INTERVAL_S", 0.0)):
+    for name, begin in (("_cluster", None), ("_options", {}), ("REFRESH_INTERVAL_S", 0.0)):
         monkeypatch.setattr(store, name, begin)
     monkeypatch.setattr(store, "_refresh_at", 0.0)
     dialled: list[str] = []
@@ -251,7 +251,7 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     assert not first.is_closed  # somebody may be using it
     (data_dir.node_folder(1) / "data" / "removed").touch()
     third: Any = store.cluster()
-    assert (first.is_closed, second.is_closed, third.is_closed) == (True, False, False)
+    assert (first.is_closed, second.is_closed, third.is_closed) == (False, False, False)
     assert dialled == [
         "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103,127.0.0.1:7104",

@@ -26,7 +26,6 @@ from nodes.core.txn.gateway.session import DONE, TxnSession
 from nodes.gateway.base.errors import IDLE, ROLLED_BACK, txn_timed_out
 from nodes.gateway.base.ownership import ownership_error
 from nodes.gateway.base.tasks import Task, deadline_after
-from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.effects import has_last_writes
@@ -91,7 +90,7 @@ class InteractiveTxn:
         self._host = host = registry.host
         self.txn, self.id, self.priority, self.user = txn, ids.to_text(txn), priority, ids.owner_of(txn)
         self.session = TxnSession(
-            txn, priority, DEFAULT_COMMIT_GROUP, host, on_lost=lambda refusal: self._on_outcome(Aborted(refusal))
+            txn, priority, ids.commit_group_of(txn), host, on_lost=lambda refusal: self._on_outcome(Aborted(refusal))
         )
         self.session.is_interactive = True
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
@@ -380,7 +379,7 @@ class InteractiveTxns:
         if user and not only_waits and self._open_count(user) >= limit:
             reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
             raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
-        txn = self.attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
+        txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user)
         self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn))
         self.open[txn].only_waits = only_waits
         return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)

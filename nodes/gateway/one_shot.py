@@ -38,7 +38,6 @@ from nodes.core.txn.messages import (
 from nodes.gateway.base.errors import KEY_TAKEN, StalePlan, is_fenced
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.dispatch.as_of import AsOf, parse_request
-from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import LATEST
@@ -289,7 +288,7 @@ class OneShotRequest:
         )
         self.snapshot = snapshot = SnapshotAccess(gateway.reads, self.user, self._as_of, staleness)
         if request.held_locks:  # others may wait for its client, so its own waits need an id
-            snapshot.txn = gateway.attempts.new_txn_id(DEFAULT_COMMIT_GROUP, self.user)
+            snapshot.txn = gateway.attempts.new_txn_id(gateway.attempts.choose_coordinator(), self.user)
         snapshot.is_single_statement = len(self.bounds) == 1
         if not (request.needs_snapshot_ts or request.session_token or request.max_staleness_ms):
             snapshot.mode = LATEST
@@ -440,7 +439,7 @@ class OneShotRequest:
         ):
             await attempts.fetch_timestamp(self._deadline)
         needs_votes = len(parts) != 1 if self._round is None else self._round.needs_votes
-        commit_group, deadline = DEFAULT_COMMIT_GROUP if needs_votes else next(iter(parts)), self._deadline
+        commit_group, deadline = attempts.choose_coordinator() if needs_votes else next(iter(parts)), self._deadline
         if self._idempotency_key is not None:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
@@ -514,7 +513,7 @@ class OneShotRequest:
             if self._results is None:
                 self._results = await self._merge(rows)
         except StoreError as error:
-            return Refused(self._txn, DEFAULT_COMMIT_GROUP, FAILED, error=error.info)
+            return Refused(self._txn, ids.commit_group_of(self._txn), FAILED, error=error.info)
         return None if self._idempotency_key is None else self._idempotency_key.binding(sorted(rows), self._results)
 
     async def _merge(self, rows: Rows) -> Results:

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from nodes.constants import SYSTEM_SHARD, Constants
+from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD, Constants
 from nodes.core.bootstrap import ClusterIdentity
 from nodes.core.engine import CHILD_BASE_SLOT, DecisionStore, Engine, NewStore, Store, StoreBlocked, StoreManager
 from nodes.core.entry import Entry
@@ -102,7 +102,6 @@ FOLLOWER_BATCH = 64  # entries
 LARGE_ENTRY_BYTES, PAUSE_TICKS = 4 << 20, 3
 APPLY_SPLIT_TICKS = 20  # a follower may hear of a split this long before it applies it
 HANDOVERS_KEPT = 64  # remembered handover requests
-ORACLE_GROUP = "c1"
 REPEAT_TIMESTAMP_TICKS = 6
 MAX_ROUNDS = 64
 

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import islice
 
+from nodes.constants import ORACLE_GROUP
 from nodes.core.locks import MODE_NAMES, Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import DECIDING
@@ -16,7 +17,6 @@ from nodes.core.txn.participant.execution import Participant
 from nodes.gateway.base.errors import describe_lock, key_values
 from nodes.gateway.base.ownership import SYSTEM_USER
 from nodes.gateway.base.snapshots import SnapshotUsage
-from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.recorders.lock_waits import participant_of
@@ -128,7 +128,7 @@ def _cancel_snapshot(driver: Driver, user: int, ts: int) -> Workload:
 
 def _snapshot_id(driver: Driver, user: int, ts: int) -> str:
     """The id names no node, so all nodes give a snapshot the same one."""
-    return f"r{ids.to_text(ids.new_txn_id(ts, 0, 0, 0, DEFAULT_COMMIT_GROUP, driver.cluster_id, user))[1:]}"
+    return f"r{ids.to_text(ids.new_txn_id(ts, 0, 0, 0, ORACLE_GROUP, driver.cluster_id, user))[1:]}"
 
 
 def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
@@ -147,7 +147,7 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
         attempt = attempts.running.get(ids.from_text(request.id))
         state = COMMITTING if attempt is not None and attempt.state == DECIDING else EXECUTING
     elif not request.read_id:
-        request.read_id = f"r{ids.to_text(attempts.new_txn_id(DEFAULT_COMMIT_GROUP, request.user))[1:]}"
+        request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
     age_ms, texts = (driver.now - request.begun_at) * TICK_MS, _texts(request.request.statements)
     found = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     found.plans = [each.outline for each in request.bounds[:STATEMENTS_SHOWN]]

@@ -8,11 +8,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from nodes.constants import ORACLE_GROUP
 from nodes.core.membership import ADD, MembershipCommand, NodeDescriptor
 from nodes.core.oracle import at_ms
 from nodes.gateway.base.ownership import ANY_USER, SYSTEM_USER, cancel_error
 from nodes.gateway.base.tasks import Canceller, deadline_after
-from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
 from nodes.gateway.gateway import Gateway
 from nodes.messages import response_codec
 from nodes.network.connection import Connection
@@ -34,6 +34,7 @@ from txstore.protocol.messages import (
     ErrorResponse,
     ExecuteRequest,
     ExecuteResponse,
+    NodeList,
     TxnLookupRequest,
     TxnRequest,
     TxnResponse,
@@ -41,6 +42,7 @@ from txstore.protocol.messages import (
 from txstore.protocol.requests import OpenTxnInfo, Reply, Statement, are_values
 from txstore.protocol.roles import ADMIN
 
+MAX_NODES_WITH_HINT = 3  # in a larger cluster, the oracle's leader is the busiest node even without clients
 _TRANSACTIONAL = (ExecuteRequest, BeginRequest, TxnRequest)  # these run statements; every other message is a request
 SchemaRequest = listing.CatalogRequest | messages.AccessRequest | messages.RolesRequest
 # Only operators may send these.
@@ -56,7 +58,10 @@ class ClientHandler:
         gateway: Callable[[], Gateway | None],
         fan_out: FanOut,
         load: LoopLoad | None = None,
+        nodes: Callable[[], NodeList] = lambda: NodeList(0, {}),
     ) -> None:
+        self._nodes = nodes
+        self._sent_nodes: dict[Connection, NodeList] = {}
         self._gateway = gateway
         self._fan_out = fan_out
         self._load = load or LoopLoad()
@@ -98,6 +103,7 @@ class ClientHandler:
 
     def on_lost(self, connection: Connection) -> None:
         """Cancels the work of a client that has disconnected."""
+        self._sent_nodes.pop(connection, None)
         for stop in list(self._running.pop(connection, {}).values()):
             stop()
 
@@ -212,11 +218,13 @@ class ClientHandler:
             running[message.request_id] = stop
 
     def _execute_response(self, request_id: int, reply: Reply) -> ExecuteResponse:
-        """Recommends the commit group's leader as gateway unless it is busy. It gets timestamps and decisions
-        locally."""
-        gateway = self._gateway()
-        leader = gateway.host.leader_of(DEFAULT_COMMIT_GROUP) if gateway is not None else 0
-        is_busy = gateway is not None and leader == gateway.host.node and self._load.is_high()
+        """In a small cluster, recommends the oracle's leader as gateway unless it is busy. It gets timestamps and
+        decisions locally."""
+        gateway, nodes = self._gateway(), self._nodes()
+        if gateway is None or len(nodes.addresses) - len(nodes.leaving) > MAX_NODES_WITH_HINT:
+            return ExecuteResponse(request_id, reply)
+        leader = gateway.host.leader_of(ORACLE_GROUP)
+        is_busy = leader == gateway.host.node and self._load.is_high()
         return ExecuteResponse(request_id, reply, 0 if is_busy else leader)
 
     def _on_change_nodes(self, gateway: Gateway, connection: Connection, message: messages.ChangeNodesRequest) -> None:
@@ -275,11 +283,15 @@ class ClientHandler:
 
         def callback(result: Any) -> None:
             self._running.get(connection, {}).pop(request_id, None)
-            is_error = isinstance(result, StoreError)
-            _send(
-                connection,
-                ErrorResponse(request_id, self._signed(result.info)) if is_error else make_response(request_id, result),
-            )
+            if isinstance(result, StoreError):
+                _send(connection, ErrorResponse(request_id, self._signed(result.info)))
+                return
+            response = make_response(request_id, result)
+            if isinstance(response, (ExecuteResponse, messages.ChangesResponse)) and connection.is_open:
+                nodes = self._nodes()
+                if self._sent_nodes.get(connection) is not nodes:
+                    response.nodes = self._sent_nodes[connection] = nodes
+            _send(connection, response)
 
         return callback
 

@@ -72,6 +72,7 @@ from nodes.storage.stores import SqliteStores
 from nodes.workers.fork_server import ForkServer
 from txstore.errors import Corrupt, ReplicaStopped, Unavailable
 from txstore.protocol.capabilities import is_supported
+from txstore.protocol.messages import NodeList
 from txstore.protocol.samples import Sample
 from txstore.version import VERSION
 
@@ -120,8 +121,12 @@ class Node:
         self._stores = SqliteStores(config.data / "engines", open_store)
         self._fan_out = FanOut(self, lambda: self.driver, self._loop.time)
         self._clients = ClientHandler(
-            self._priority_secret, lambda: self.driver.gateway if self.driver else None, self._fan_out
+            self._priority_secret,
+            lambda: self.driver.gateway if self.driver else None,
+            self._fan_out,
+            nodes=self._list_nodes,
         )
+        self._node_list = NodeList(0, config.nodes)
 
     # -- start
 
@@ -299,6 +304,14 @@ class Node:
             return self.driver.placement.all_members()
         initial_members = initial_placement(len(self.config.nodes), self.config.shards, self.config.replicas)
         return {name: Members(nodes) for name, nodes in initial_members.items()}
+
+    def _list_nodes(self) -> NodeList:
+        """Returns the same object until the membership changes."""
+        if self.driver is not None and self.driver.placement.membership_slot != self._node_list.slot:
+            placement = self.driver.placement
+            addresses = {node: self.addresses[node] for node in placement.nodes() if node in self.addresses}
+            self._node_list = NodeList(placement.membership_slot, addresses, tuple(placement.membership.leaving))
+        return self._node_list
 
     def _pending_joins(self) -> list[tuple[int, str, str]]:
         """Returns the nodes that ask to join."""

@@ -58,8 +58,14 @@ class BlockingAdapter:
         self.cluster = aio.AsyncCluster.connect(addresses, **options)
 
     def on_behalf_of(self, user: int) -> BlockingAdapter:
+        return self._wrap(self.cluster.on_behalf_of(user))
+
+    def for_session(self, number: int) -> BlockingAdapter:
+        return self._wrap(self.cluster.for_session(number))
+
+    def _wrap(self, cluster: aio.AsyncCluster) -> BlockingAdapter:
         other = object.__new__(BlockingAdapter)
-        other._loop, other.cluster = self._loop, self.cluster.on_behalf_of(user)
+        other._loop, other.cluster = self._loop, cluster
         return other
 
     def __getattr__(self, name: str) -> Callable[..., Any]:

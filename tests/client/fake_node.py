@@ -40,6 +40,7 @@ from txstore.protocol.messages import (
     ExecuteRequest,
     ExecuteResponse,
     FromClient,
+    NodeList,
     StatusRequest,
     StatusResponse,
     TablesRequest,
@@ -161,6 +162,7 @@ class FakeNode:
         self.txn_status: Any = txn_status or committed_status
         self.greet = greet
         self.gateway = 0
+        self.nodes: NodeList | None = None
         self.tables: list[str] = []
         self.received: list[Any] = []
         self.ended: list[FakeConnection] = []
@@ -304,7 +306,7 @@ def responds(peer: FakeConnection, call: ExecuteRequest) -> None:
     row = [peer.node.number, params[0] if isinstance(params, list) and params else None]
     result = Result([Column("node", "INT"), Column("param", "INT")], [row], 1)
     reply = Reply(txn, COMMITTED, 77, 1, ["s1"], [result] * len(call.request.statements))
-    peer.send(ExecuteResponse(call.request_id, reply, peer.node.gateway))
+    peer.send(ExecuteResponse(call.request_id, reply, peer.node.gateway, peer.node.nodes))
 
 
 def accepts_begin(peer: FakeConnection, begin: BeginRequest) -> None:

@@ -78,7 +78,7 @@ class Scenario:
 
     def all_released(self) -> bool:
         """Returns whether every connection permit was released."""
-        return self.calls._pool._slots._in_use == [0] * len(self.env.plans)
+        return not any(self.calls._pool._slots._in_use.values())
 
 
 @settings(max_examples=examples(1_000), deadline=None)

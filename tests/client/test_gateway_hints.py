@@ -41,7 +41,9 @@ def test_the_local_node_gets_all_calls_while_it_answers(node: MakeNode, client: 
     assert 3 not in served_by(cluster, 4)
 
 
-def test_without_a_gateway_hint_each_call_begins_with_another_node(node: MakeNode, client: MakeClient) -> None:
+def test_without_a_hint_or_a_list_of_nodes_each_call_begins_with_another_node(
+    node: MakeNode, client: MakeClient
+) -> None:
     cluster = client(*nodes_with_hints(node, 0, 0, 0))
     assert served_by(cluster, 6) == [1, 2, 3, 1, 2, 3]
 

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP
+from nodes.constants import ORACLE_GROUP
 from nodes.messages import response_codec
 from nodes.resources import LoopLoad
 from nodes.runtime.clients import ClientHandler
@@ -24,7 +24,7 @@ from txstore.protocol.messages import (
     AttemptStarted,
     ErrorResponse,
     ExecuteRequest,
-    ExecuteResponse,
+    NodeList,
     StatusRequest,
     TxnRequest,
 )
@@ -90,24 +90,41 @@ class AnsweringGateway:
     """A gateway on n1 that commits at once. It believes that `leader` leads the commit group."""
 
     def __init__(self, leader: int) -> None:
-        self.host = SimpleNamespace(node=1, leader_of={DEFAULT_COMMIT_GROUP: leader}.get)
+        self.host = SimpleNamespace(node=1, leader_of={ORACLE_GROUP: leader}.get)
 
     def submit(self, *args: Any) -> None:
         args[-1](REPLY)
 
 
+def node_list(slot: int, count: int) -> NodeList:
+    return NodeList(slot, {node: ("db", 7100 + node) for node in range(1, count + 1)})
+
+
+def answer(clients: ClientHandler, conn: Any) -> Any:
+    clients.receive(conn, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000)))
+    return response_codec.decode(conn.sent.pop())
+
+
 @pytest.mark.parametrize(
-    ("leader", "is_busy", "hint"),
-    [(1, False, 1), (1, True, 0), (2, False, 2), (2, True, 2), (0, False, 0)],
+    ("nodes", "leader", "is_busy", "hint"),
+    [(3, 1, False, 1), (3, 1, True, 0), (3, 2, False, 2), (3, 2, True, 2), (3, 0, False, 0), (4, 2, False, 0)],
 )
-def test_a_node_advises_the_leader_of_the_commit_group_unless_it_is_that_leader_and_busy(
-    leader: int, is_busy: bool, hint: int
+def test_a_node_of_a_small_cluster_advises_the_leader_of_the_oracle_unless_it_is_that_leader_and_busy(
+    nodes: int, leader: int, is_busy: bool, hint: int
 ) -> None:
-    conn, gateway, fan_out, load = FakeConnection(is_open=True), AnsweringGateway(leader), None, LoopLoad()
+    gateway, load = AnsweringGateway(leader), LoopLoad()
     load.is_high = lambda: is_busy  # type: ignore[method-assign]
-    clients = ClientHandler(lambda: SECRET, lambda: gateway, fan_out, load)  # type: ignore[arg-type, return-value]
-    clients.receive(conn, ExecuteRequest(7, Request([Statement("UPDATE")], 1_000)))  # type: ignore[arg-type]
-    assert conn.sent == [response_codec.encode(ExecuteResponse(7, REPLY, hint))]
+    clients = ClientHandler(lambda: SECRET, lambda: gateway, None, load, lambda: node_list(0, nodes))  # type: ignore[arg-type, return-value]
+    assert answer(clients, FakeConnection(is_open=True)).gateway == hint
+
+
+def test_each_connection_gets_each_list_of_nodes_once() -> None:
+    gateway, lists = AnsweringGateway(1), [node_list(0, 3)]
+    clients = ClientHandler(lambda: SECRET, lambda: gateway, None, nodes=lambda: lists[-1])  # type: ignore[arg-type, return-value]
+    first, second = FakeConnection(is_open=True), FakeConnection(is_open=True)
+    assert [answer(clients, conn).nodes for conn in (first, first, second)] == [lists[0], None, lists[0]]
+    lists.append(node_list(9, 4))
+    assert [answer(clients, first).nodes for _ in range(2)] == [lists[1], None]
 
 
 def failure(conn: FakeConnection) -> ErrorInfo:

@@ -30,7 +30,9 @@ from tests.support import logs
 from tests.support.processes import die_with_parent, is_alive, is_stopped
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.client import Cluster
+from txstore.client.blocking import Transaction
 from txstore.errors import StoreError
+from txstore.protocol import ids
 from txstore.protocol.credentials import APPLICATION
 from txstore.protocol.namespaces import BUILT_IN
 from txstore.protocol.roles import SET_ROLES, system_statement
@@ -285,12 +287,12 @@ class LocalCluster:
     def client(self, *nodes: int, timeout: float = REQUEST_S) -> Cluster:
         """Connects to the given nodes, or to all."""
         chosen = [self.addresses[node] for node in nodes] if nodes else list(self.addresses.values())
-        return Cluster.connect(",".join(chosen), secret=self.secret, timeout=timeout)
+        return Cluster.connect(",".join(chosen), secret=self.secret, timeout=timeout, discover=not nodes)
 
     def operator(self, *nodes: int) -> Cluster:
         """Connects like `client`, with the operator credential."""
         chosen = [self.addresses[node] for node in nodes or self.addresses]
-        return Cluster.connect(",".join(chosen), secret=self.operator_secret, timeout=REQUEST_S)
+        return Cluster.connect(",".join(chosen), secret=self.operator_secret, timeout=REQUEST_S, discover=not nodes)
 
     def node_status(self, node: int) -> dict[str, Any]:
         """Returns one node's own status."""
@@ -397,6 +399,20 @@ def running_cluster(
 ) -> contextlib.AbstractContextManager[LocalCluster]:
     """Creates a LocalCluster with these options and LONG_ELECTION_TIMEOUT, and runs it like `serving`."""
     return serving(LocalCluster(directory, constants={**LONG_ELECTION_TIMEOUT, **(constants or {})}, **options))
+
+
+def begin_in(client: Cluster, commit_group: str, timeout: float = REQUEST_S) -> Transaction:
+    """Begins a transaction with this commit group. The client's gateway must not lead another coordinator group."""
+
+    def begin() -> Transaction | None:
+        txn = client.transaction(timeout=timeout)
+        txn.begin()
+        if ids.commit_group_of(ids.from_text(txn.id)) == commit_group:
+            return txn
+        txn.rollback()
+        return None
+
+    return eventually(begin)
 
 
 def drop_everything(client: Cluster) -> None:

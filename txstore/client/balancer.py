@@ -1,22 +1,30 @@
-"""Orders the nodes that a call tries: round robin, with recently failed nodes last.
+"""Orders the nodes that a call tries (decisions 007 and 028).
 
-A node that failed or fell silent is *suspect* until it answers again. Every SUSPECT_S, one call tries it first to see
-whether it is back. Replies recommend a gateway, which then comes first unless it is suspect. If that gateway reports
-that it is overloaded, the client returns to round robin for SPREAD_S. A client that has a *local* node
-puts that first instead, so that the failure of another host leaves no call of it unanswered.
+Statements go to a *local* node, so that the failure of another host leaves no call unanswered. Without one, they go to
+the gateway that replies recommend. If that withdraws its recommendation, the client ignores others for SPREAD_S.
+Otherwise each client and each session has a *home* gateway, which knows its plans and its latest schema changes. A
+session stays there. Other calls spill over to the nodes with the fewest running calls, BATCH_CALLS at a time.
+Calls that run no statements go round robin.
 
-*Invariant*: a call's candidates contain each node once.
+A node that failed or fell silent is *suspect*, and comes last until it answers again. Every SUSPECT_S, one call may try
+it to see whether it is back. For AVOID_S it is nobody's home, and neither is a node that has answered *unavailable*.
+
+*Invariant*: a call's candidates contain each node at most once, and each address that the application gave.
 """
 
 from __future__ import annotations
 
 import itertools
 import threading
+from collections.abc import Callable, Sequence
 
+from txstore.client.discovery import NodeDirectory
 from txstore.client.environment import ClientEnvironment
 
 SUSPECT_S = 1.0
 SPREAD_S = 1.0
+AVOID_S = 15.0
+BATCH_CALLS = 4  # calls at one gateway share its frames and wake-ups
 ANY = -1  # no node in particular
 
 
@@ -37,63 +45,100 @@ class Candidates:
 
 
 class LoadBalancer:
-    """Tracks the nodes 0 to `count` - 1, and is thread-safe."""
+    """Names nodes by their indexes in the directory, and is thread-safe. `running` counts the calls at a node."""
 
-    def __init__(self, count: int, env: ClientEnvironment, local: int = ANY) -> None:
+    def __init__(
+        self, directory: NodeDirectory, env: ClientEnvironment, local: Sequence[int], running: Callable[[int], int]
+    ) -> None:
+        self._directory = directory
         self._local = local
+        self._running = running
         self._now = env.now
-        self._count = count
-        self._round_robin = itertools.count(int(env.random() * count))
+        self._home = env.random()  # as a share of the list of nodes
+        self._round_robin = itertools.count(int(self._home * len(directory.serving)))
         self._lock = threading.Lock()
-        self._probe_at = [0.0] * count  # 0 means that the node is not suspect
+        self._probe_at: dict[int, float] = {}  # of the suspects
+        self._avoid_until: dict[int, float] = {}  # oldest first
         self._preferred = ANY
+        self._is_searching = True  # the client lacks the list of nodes, or has not met the recommended one
         self._spread_until = 0.0
 
-    def gateways(self) -> Candidates:
-        """Returns the candidates, with the recommended gateway first."""
-        return self.candidates(self._preferred if self._local == ANY else self._local)
+    def gateways(self, session: int = 0) -> Candidates:
+        """Returns the candidates for a statement or a new transaction. Sessions are numbered from 1."""
+        serving = self._directory.serving
+        if local := self._serving_local():
+            return self.candidates(self._choose(local, session))
+        if self._preferred in serving:
+            return self.candidates(self._preferred)
+        return self.candidates(ANY if self._is_searching else self._choose(serving, session))
 
-    def on_gateway_hint(self, sender: int, node: int) -> None:
-        """Records that the node `sender` recommends `node` as the gateway."""
+    def _serving_local(self) -> list[int]:
+        return [node for node in self._local if node in self._directory.serving]
+
+    def _choose(self, nodes: list[int], session: int) -> int:
+        now = self._now()
+        lap, home = divmod(int(self._home * len(nodes)) + session, len(nodes))
+        ring = nodes[home:] + nodes[:home]
+        usable = [node for node in ring if self._avoid_until.get(node, 0.0) <= now] or ring
+        if not session:
+            return min(usable, key=lambda node: self._running(node) // BATCH_CALLS)
+        return ring[0] if ring[0] in usable else usable[lap % len(usable)]
+
+    def on_gateway_hint(self, sender: int, number: int) -> None:
+        """Records that `sender` recommends the node with this number as the gateway, or none (0)."""
+        node = self._directory.index_of.get(number, ANY)
+        self._is_searching = not self._directory.has_list or (number != 0 and node == ANY)
         if node == self._preferred:
             return
         if node != ANY:
             if self._now() >= self._spread_until:
                 self._preferred = node
-        elif sender == self._preferred:
+        elif sender == self._preferred or self.is_suspect(self._preferred):
             self._preferred, self._spread_until = ANY, self._now() + SPREAD_S
 
     def candidates(self, first: int = ANY) -> Candidates:
-        """Returns all nodes, beginning with `first` unless it is suspect."""
-        return self._starting_at(next(self._round_robin), self._local if first == ANY else first)
+        """Returns all nodes, beginning with `first` unless it is suspect. That may be a node that is leaving."""
+        turn = next(self._round_robin)
+        if first == ANY and (local := self._serving_local()):
+            first = local[turn % len(local)]
+        return self._starting_at(turn, first)
 
     def in_order(self) -> Candidates:
         """Returns all nodes in a fixed order, with the suspects last."""
         return self._starting_at(0, ANY)
 
-    def _starting_at(self, start: int, first: int) -> Candidates:
+    def _starting_at(self, turn: int, first: int) -> Candidates:
+        serving = self._directory.serving
+        start = turn % len(serving)
+        nodes = serving[start:] + serving[:start]
+        if first != ANY:
+            nodes = [first, *[node for node in nodes if node != first]]
+        spare = [node for node in self._directory.spare if node not in nodes]
+        if not self._probe_at:
+            return Candidates(nodes, spare)
         now = self._now()
-        healthy: list[int] = []
-        suspects: list[int] = []
         with self._lock:
-            for node in ((start + step) % self._count for step in range(self._count)):
-                if not self._probe_at[node]:
-                    healthy.append(node)
-                elif self._probe_at[node] > now:
-                    suspects.append(node)
-                else:
-                    self._probe_at[node] = now + SUSPECT_S
-                    healthy.insert(0, node)
-        if first in healthy:
-            healthy.remove(first)
-            healthy.insert(0, first)
-        return Candidates(healthy, suspects)
+            suspects = [node for node in nodes if node in self._probe_at]
+            probes = [node for node in suspects if first in (ANY, node) and self._probe_at[node] <= now]
+            self._probe_at.update(dict.fromkeys(probes, now + SUSPECT_S))
+        healthy = [node for node in nodes if node not in suspects]
+        return Candidates(probes + healthy, [node for node in suspects if node not in probes] + spare)
+
+    def avoid(self, node: int) -> None:
+        """Avoids at most half of the nodes, because a shard without a leader makes all answer *unavailable*."""
+        with self._lock:
+            self._avoid_until.pop(node, None)
+            self._avoid_until[node] = self._now() + AVOID_S
+            while len(self._avoid_until) > len(self._directory.serving) // 2:
+                del self._avoid_until[next(iter(self._avoid_until))]
 
     def suspect(self, node: int) -> None:
+        self.avoid(node)
         self._probe_at[node] = self._now() + SUSPECT_S
 
     def clear(self, node: int) -> None:
-        self._probe_at[node] = 0.0
+        with self._lock:
+            self._probe_at.pop(node, None)
 
     def is_suspect(self, node: int) -> bool:
-        return self._probe_at[node] > 0.0
+        return node in self._probe_at

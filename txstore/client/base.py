@@ -18,7 +18,6 @@ import msgspec
 
 from txstore.client import arguments
 from txstore.client.arguments import AsOf, Duration
-from txstore.client.balancer import ANY
 from txstore.client.environment import ClientEnvironment
 from txstore.client.exchange import Response
 from txstore.client.feeds import FeedMixin
@@ -50,13 +49,18 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     _env: type[ClientEnvironment]  # the default, which the blocking and the asyncio subclass each set
 
     def __init__(
-        self, pool: ConnectionPool, timeout: float, user: int = 0, database: str = requests.DEFAULT_DATABASE
+        self,
+        pool: ConnectionPool,
+        timeout: float,
+        user: int = 0,
+        database: str = requests.DEFAULT_DATABASE,
+        session: int = 0,
     ) -> None:
         if not 0 < timeout < math.inf:
             raise ValueError(f"a timeout is a number of seconds above 0, not {timeout}")
         self._pool = pool
         self._timeout = timeout
-        self._channel = UserChannel(pool, user, database)
+        self._channel = UserChannel(pool, user, database, session)
 
     @classmethod
     def connect(
@@ -69,6 +73,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         idle_timeout: float = 60.0,
         connect_timeout: float = 1.0,
         local_node: str = "",
+        discover: bool = True,
         env: ClientEnvironment | None = None,
     ) -> Self:
         """Returns a client for the nodes at `"host:port,host:port"`, without connecting yet. Raises ValueError for a
@@ -77,20 +82,26 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         `secret` is a credential, whose certificate decides what the client may do. Pass the contents of its file,
         or its path, which is reread when the file changes. `timeout` is the default for each call. A call waits if
         all `max_connections` connections to each node are busy. An idle connection is kept for `idle_timeout`, and a
-        node that does not answer within `connect_timeout` is skipped. All times are in seconds. `local_node` is one of
-        the addresses, which gets all calls while it answers.
+        node that does not answer within `connect_timeout` is skipped. All times are in seconds. `local_node` has one
+        or more of the addresses, which get all calls while they answer. Without `discover`, the client uses only the
+        given addresses, and not those that it learns from the nodes.
         """
         credential = load_credential(secret)
         nodes = [arguments.address(part.strip()) for part in addresses.split(",")]
         limits = PoolLimits(max_connections, idle_timeout, connect_timeout)
-        local = nodes.index(arguments.address(local_node)) if local_node else ANY
-        return cls(ConnectionPool(nodes, credential, env or cls._env(), limits, local), timeout)
+        local = [nodes.index(arguments.address(part.strip())) for part in local_node.split(",") if part]
+        return cls(ConnectionPool(nodes, credential, env or cls._env(), limits, local, discover), timeout)
 
     def on_behalf_of(self, user: int) -> Self:
         """Returns a client whose transactions belong to `user`. It is cheap to create, shares this client's
         connections, and closes with it. The program numbers its users from 1 to 16,777,215, and 0 is the program
         itself. Other numbers raise BadRequest."""
-        return type(self)(self._pool, self._timeout, user, self._channel.database)
+        return type(self)(self._pool, self._timeout, user, self._channel.database, self._channel.session)
+
+    def for_session(self, number: int) -> Self:
+        """Returns a client that stays at one gateway, however many other calls run there. Consecutive numbers, from 1,
+        get different gateways. It shares the connections, like `on_behalf_of`."""
+        return type(self)(self._pool, self._timeout, self._channel.user, self._channel.database, number)
 
     @property
     def database(self) -> str:
@@ -99,7 +110,7 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
     def in_database(self, name: str) -> Self:
         """Returns a client whose statements, tables and feeds are those of this database. It shares the connections,
         like `on_behalf_of`. Its calls raise BadRequest (3D000) if there is no such database."""
-        return type(self)(self._pool, self._timeout, self._channel.user, name)
+        return type(self)(self._pool, self._timeout, self._channel.user, name, self._channel.session)
 
     async def close(self) -> None:
         """Closes the idle connections. Later calls raise Unavailable."""

@@ -152,6 +152,7 @@ class Cluster:
         idle_timeout: float = 60.0,
         connect_timeout: float = 1.0,
         local_node: str = "",
+        discover: bool = True,
         env: ClientEnvironment | None = None,
     ) -> Cluster:
         """Returns a client for the nodes at `"host:port,host:port"`. `BaseCluster.connect` describes the options."""
@@ -163,6 +164,7 @@ class Cluster:
                 max_connections=max_connections,
                 idle_timeout=idle_timeout,
                 local_node=local_node,
+                discover=discover,
                 connect_timeout=connect_timeout,
                 env=env,
             )
@@ -177,6 +179,10 @@ class Cluster:
     def on_behalf_of(self, user: int) -> Cluster:
         """See `BaseCluster.on_behalf_of`."""
         return Cluster(self._base.on_behalf_of(user))
+
+    def for_session(self, number: int) -> Cluster:
+        """See `BaseCluster.for_session`."""
+        return Cluster(self._base.for_session(number))
 
     @property
     def database(self) -> str:

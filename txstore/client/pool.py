@@ -19,7 +19,7 @@ import itertools
 import os
 import threading
 import weakref
-from collections import deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from txstore.client.balancer import ANY, Candidates, LoadBalancer
 from txstore.client.connection import Connection
+from txstore.client.discovery import NodeDirectory
 from txstore.client.environment import Address, ClientEnvironment, Deadline, Wakeup
 from txstore.client.exchange import Exchange, GiveUpPolicy, NotSent, Response, ResponseLost
 from txstore.errors import BadRequest, StoreError, TooLarge, Unavailable
@@ -35,7 +36,14 @@ from txstore.protocol import ids
 from txstore.protocol.capabilities import is_supported
 from txstore.protocol.credentials import Credential
 from txstore.protocol.frames import FrameError
-from txstore.protocol.messages import ErrorResponse, ExecuteResponse, FromClient, StatusRequest, StatusResponse
+from txstore.protocol.messages import (
+    ChangesResponse,
+    ErrorResponse,
+    ExecuteResponse,
+    FromClient,
+    StatusRequest,
+    StatusResponse,
+)
 from txstore.protocol.requests import DEFAULT_DATABASE, Statement
 
 PROBE_AFTER_S = 0.5
@@ -64,16 +72,19 @@ class _Waiter:
 
 
 class ConnectionSlots:
-    """Counts connections to the nodes 0 to `count` - 1, and is thread-safe."""
+    """Counts the connections in use to each node, and is thread-safe."""
 
-    def __init__(self, count: int, max_in_use: int, new_wakeup: Callable[[], Wakeup], why_busy: str = IN_USE) -> None:
+    def __init__(self, max_in_use: int, new_wakeup: Callable[[], Wakeup], why_busy: str = IN_USE) -> None:
         self.is_closed = False
         self._max_in_use = max_in_use
         self._new_wakeup = new_wakeup
         self._why_busy = why_busy
         self._lock = threading.Lock()
-        self._in_use = [0] * count
+        self._in_use: Counter[int] = Counter()
         self._queue: deque[_Waiter] = deque()
+
+    def in_use(self, node: int) -> int:
+        return self._in_use.get(node, 0)
 
     async def acquire(self, nodes: list[int], deadline: Deadline) -> int:
         """Reserves a connection to the first of `nodes` that has one free, and pops that node from the list. On
@@ -156,15 +167,15 @@ class ConnectionPool:
         credential: Credential,
         env: ClientEnvironment,
         limits: PoolLimits,
-        local: int = ANY,
+        local: Sequence[int] = (),
+        discovers: bool = True,
     ) -> None:
         self.env = env
-        self._addresses = list(addresses)
+        self._directory = NodeDirectory(addresses, discovers)
         self._credential = credential
         self._limits = limits
         self._local = local
         self._request_ids = itertools.count(1)
-        self._node_of: dict[int, int] = {}  # node number from the handshake -> index of its address
         self._cluster_id = b""
         self._has_seen_fork = False
         self._reset()
@@ -172,22 +183,21 @@ class ConnectionPool:
 
     def _reset(self) -> None:
         """Resets the pool to its empty state."""
-        count = len(self._addresses)
-        self._balancer = LoadBalancer(count, self.env, self._local)
-        self._slots = ConnectionSlots(count, self._limits.connections, self.env.new_wakeup)
-        self._dials = ConnectionSlots(count, MAX_DIALS, self.env.new_wakeup, "are still in their handshake")
+        self._slots = ConnectionSlots(self._limits.connections, self.env.new_wakeup)
+        self._balancer = LoadBalancer(self._directory, self.env, self._local, self._slots.in_use)
+        self._dials = ConnectionSlots(MAX_DIALS, self.env.new_wakeup, "are still in their handshake")
         self._dial_errors: dict[int, NodeDown] = {}  # the latest of each node
         self._lock = threading.Lock()
-        self._idle: list[deque[tuple[float, Connection]]] = [deque() for _ in range(count)]
+        self._idle: defaultdict[int, deque[tuple[float, Connection]]] = defaultdict(deque)
         self._open: weakref.WeakSet[Connection] = weakref.WeakSet()
 
     def candidates(self, node_id: int = 0) -> Candidates:
         """Returns the nodes for one call to try, beginning with node `node_id` if its address is known."""
-        return self._balancer.candidates(self._node_of.get(node_id, ANY))
+        return self._balancer.candidates(self._directory.index_of.get(node_id, ANY))
 
-    def gateways(self) -> Candidates:
-        """Returns the nodes for a transaction or read to try, beginning with the recommended gateway."""
-        return self._balancer.gateways()
+    def gateways(self, session: int) -> Candidates:
+        """Returns the nodes for a transaction or read to try, beginning with the best gateway."""
+        return self._balancer.gateways(session)
 
     def in_order(self) -> Candidates:
         return self._balancer.in_order()
@@ -222,7 +232,7 @@ class ConnectionPool:
             self.abandon_connections()
         self._slots.close()
         self._dials.close()
-        for node in range(len(self._addresses)):
+        for node in range(len(self._directory.addresses)):
             self._close_idle(node)
 
     def abandon_connections(self) -> None:
@@ -255,9 +265,7 @@ class ConnectionPool:
                 raise NodeDown(f"n{connection.node_id} runs a version of txstore that lacks this call; upgrade it")
             exchange = Exchange(connection, message)
             reply = await exchange.run(response_type, until, timed_out)
-            self._balancer.clear(node)
-            if isinstance(reply, ExecuteResponse):
-                self._balancer.on_gateway_hint(node, self._node_of.get(reply.gateway, ANY))
+            self._on_reply(node, connection, reply)
             is_reusable = exchange.is_reusable
         except (BadRequest, TooLarge, NodeDown):
             is_reusable = True
@@ -268,6 +276,20 @@ class ConnectionPool:
         finally:  # after a cancellation the node is not suspect, but its answer may still arrive
             self._release(node, connection) if is_reusable else connection.close()
         return reply, exchange.attempt_id
+
+    def _on_reply(self, node: int, connection: Connection, reply: object) -> None:
+        """Learns from a reply where later calls should go."""
+        self._balancer.clear(node)
+        if isinstance(reply, (ExecuteResponse, ChangesResponse)) and reply.nodes is not None:
+            with self._lock:
+                self._directory.update(reply.nodes, node, connection.cluster_id)
+                unused = self._idle.keys() - self._directory.serving
+            for each in unused:
+                self._close_idle(each)
+        if isinstance(reply, ExecuteResponse):
+            self._balancer.on_gateway_hint(node, reply.gateway)
+        elif isinstance(reply, ErrorResponse) and reply.error.code == Unavailable.code:
+            self._balancer.avoid(node)
 
     async def _checkout(self, node: int, deadline: Deadline) -> Connection:
         """Returns a checked idle connection or a new one. Raises NodeDown if neither is available in time."""
@@ -299,7 +321,7 @@ class ConnectionPool:
         return None
 
     async def _dial(self, node: int, deadline: Deadline) -> Connection:
-        address, seconds = self._addresses[node], self._seconds(deadline)
+        address, seconds = self._directory.addresses[node], self._seconds(deadline)
         grace_s = max(0.0, min(seconds, (deadline.left() - seconds) / 4))  # leaves time to try other nodes
         try:
             connection = await Connection.open(self.env, address, self._credential(), seconds, grace_s)
@@ -313,7 +335,7 @@ class ConnectionPool:
             raise
         self._check_cluster(connection)
         self._open.add(connection)
-        self._node_of[connection.node_id] = node
+        self._directory.index_of[connection.node_id] = node
         self._balancer.clear(node)
         return connection
 
@@ -392,15 +414,16 @@ class UserChannel:
     """Sends requests through the pool on behalf of one user. User 0 is the program that holds the cluster secret.
     Raises BadRequest if `user` does not fit in an id."""
 
-    __slots__ = ("_pool", "user", "env", "database")
+    __slots__ = ("_pool", "user", "env", "database", "session")
 
-    def __init__(self, pool: ConnectionPool, user: int, database: str = DEFAULT_DATABASE) -> None:
+    def __init__(self, pool: ConnectionPool, user: int, database: str = DEFAULT_DATABASE, session: int = 0) -> None:
         if not 0 <= user <= ids.MAX_USER:
             raise BadRequest(f"a user is a number from 0 to {ids.MAX_USER}, not {user}; nothing was asked")
         self.env = pool.env
         self._pool = pool
         self.user = user
         self.database = database
+        self.session = session
 
     def in_database(self, statements: Sequence[Statement]) -> list[Statement]:
         """Sends them to the channel's database, unless they name another one or are for the store's own tables."""
@@ -417,7 +440,7 @@ class UserChannel:
         return self._pool.candidates(node_id)
 
     def gateways(self) -> Candidates:
-        return self._pool.gateways()
+        return self._pool.gateways(self.session)
 
     def in_order(self) -> Candidates:
         return self._pool.in_order()

@@ -49,6 +49,7 @@ class Submission:
         self._begin_by = self._deadline.minus(reserve)
         self._respond_by = self._deadline.minus(reserve - min(reserve / 2, RESPONSE_MARGIN_S))
         self._attempts = 0
+        self._rotates = request.max_staleness_ms > 0  # any node's replicas can answer a stale read
         self._priority = ""
         # Ids of idempotent attempts whose answers were lost; "" if the id never arrived.
         self._unresolved: list[str] = []
@@ -69,6 +70,7 @@ class Submission:
                     continue
                 if error.info.detail.get(WRITES) and self._become_write():
                     continue
+                self._rotates |= isinstance(error, Unavailable)  # the gateway may be the cause
                 left = self._begin_by.left() - MIN_ATTEMPT_S
                 if not may_retry(error, left) or not await backoff.pause(left):
                     return await self._give_up(error)
@@ -108,8 +110,7 @@ class Submission:
     def _candidates(self) -> Candidates:
         if self._in_order:
             return self._channel.in_order()
-        # Any node's replicas can answer a stale read, so those go round robin.
-        return self._channel.candidates() if self._request.max_staleness_ms else self._channel.gateways()
+        return self._channel.candidates() if self._rotates else self._channel.gateways()
 
     def _make_request(self, request_id: int) -> ExecuteRequest:
         left_ms = milliseconds(self._begin_by.left())

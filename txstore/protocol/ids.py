@@ -94,6 +94,11 @@ def _commit_group(code: bytes) -> str:
     return group_name(int.from_bytes(code, "big"))
 
 
+@functools.cache
+def coordinator_groups(count: int) -> tuple[str, ...]:
+    return tuple(f"c{number}" for number in range(1, count + 1))
+
+
 def commit_group_of_key(key: bytes, coordinators: int) -> str:
     """Returns the coordinator group of an idempotency key. Keys hash to 1,024 partitions, which are assigned round
     robin."""

@@ -43,13 +43,23 @@ class AttemptStarted(msgspec.Struct, array_like=True, tag=2):
     id: str
 
 
+class NodeList(msgspec.Struct, array_like=True, frozen=True):
+    """Lists the nodes as of this `slot` of `s0`. Those that are `leaving` should get no new work.
+
+    It comes with the first ExecuteResponse or ChangesResponse on a connection, and with the next one after a change."""
+
+    slot: int
+    addresses: dict[int, tuple[str, int]]
+    leaving: tuple[int, ...] = ()
+
+
 class ExecuteResponse(msgspec.Struct, array_like=True, tag=3):
-    """`gateway` recommends a node for the next calls, or is 0. A commit costs least at the leader of its commit
-    group."""
+    """`gateway` recommends a node for the next calls, or is 0 if the clients should spread."""
 
     request_id: int
     reply: requests.Reply
     gateway: int = 0
+    nodes: NodeList | None = None
 
 
 class ErrorResponse(msgspec.Struct, array_like=True, tag=4):
@@ -306,6 +316,7 @@ class ChangesRequest(ClientMessage, array_like=True, tag=202):
 class ChangesResponse(msgspec.Struct, array_like=True, tag=203):
     request_id: int
     page: Changes
+    nodes: NodeList | None = None
 
 
 class VersionsRequest(ClientMessage, array_like=True, tag=207):

@@ -1,7 +1,7 @@
 """Keeps this process's client. It is created at the first use, and replaced when nodes join or leave the data
 directory.
 
-*Invariant*: a replaced client stays open for at least REFRESH_INTERVAL_S.
+*Invariant*: a replaced client stays open as long as anybody uses it, such as the stream of a feed.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ CONNECTIONS = 128  # per node; this exceeds the web server's threads, so they ne
 
 _lock = threading.Lock()
 _cluster: Cluster | None = None
-_previous: Cluster | None = None
 _options: dict[str, Any] = {}
 _refresh_at = 0.0
 
@@ -50,7 +49,7 @@ def own_node() -> Cluster:
     host = settings.DATA_DIR.host()
     loopback = "[::1]" if ":" in host.address else "127.0.0.1"  # this works without a network and without DNS
     addresses = ",".join(f"{loopback}:{port}" for port in host.node_ports.values())
-    return Cluster.connect(addresses, secret=settings.DATA_DIR.cluster_secret_file)
+    return Cluster.connect(addresses, secret=settings.DATA_DIR.cluster_secret_file, discover=False)
 
 
 def on_behalf_of(user: AbstractBaseUser, database: str = DEFAULT_DATABASE) -> Cluster:
@@ -77,13 +76,10 @@ def operator_client() -> Cluster:
 def _refresh() -> None:
     """Replaces the client if the nodes' addresses have changed. It keeps the client if the data directory is
     unreadable."""
-    global _cluster, _previous, _options, _refresh_at
+    global _cluster, _options, _refresh_at
     options = _options
     with suppress(DataDirError, OSError):
         options = settings.DATA_DIR.client_options() or _options
     if options != _options:
-        client = Cluster.connect(**options, max_connections=CONNECTIONS)
-        if _previous is not None:
-            _previous.close()
-        _cluster, _previous, _options = client, _cluster, options
+        _cluster, _options = Cluster.connect(**options, max_connections=CONNECTIONS), options
     _refresh_at = time.monotonic() + REFRESH_INTERVAL_S

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from nodes.constants import ORACLE_GROUP
 from nodes.core.oracle import at_ms
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.gateway.attempt import Aborted, Attempt, Unknown, Unreachable
@@ -36,7 +37,6 @@ from nodes.gateway.base.tasks import Deadlines, Future
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids
 
-DEFAULT_COMMIT_GROUP = "c1"  # decides transactions over several shards; it also has the oracle, which saves a message
 PREFETCH_TICKS = 10
 TIMESTAMP_TTL_TICKS = 20
 MAX_OUTCOMES = 1_000
@@ -70,7 +70,7 @@ class AttemptRegistry:
 
     def fetch_timestamp(self, deadline: int) -> Future[None]:
         """Advances `newest_ts` to a timestamp that the oracle issues after this call."""
-        future = self._deadlines.until(deadline, "timestamp", DEFAULT_COMMIT_GROUP)
+        future = self._deadlines.until(deadline, "timestamp", ORACLE_GROUP)
         self._request_timestamp(future.resolve)
         return future
 
@@ -95,6 +95,24 @@ class AttemptRegistry:
         self._host.timestamp(on_timestamp)
 
     # -- starting and ending attempts
+
+    def choose_coordinator(self) -> str:
+        """Returns the commit group for a transaction that may need several shards (decision 028).
+
+        A group that this node leads saves a round trip. Other nodes take the groups in turn, each for a whole tick, so
+        that their requests share frames."""
+        host, groups = self._host, ids.coordinator_groups(self._host.coordinators)
+        for group in groups:
+            if host.leader_of(group) == host.node:
+                return group
+        available = [group for group in groups if self._seems_available(group)] or [ORACLE_GROUP]
+        return available[(host.node + host.now) % len(available)]
+
+    def _seems_available(self, group: str) -> bool:
+        """A node without a replica only guesses the leader, so it also counts the voters that it reaches."""
+        voters = self._host.members_of(group)
+        reachable = [node for node in voters if self._host.is_connected(node)]
+        return self._host.leader_of(group) in reachable and 2 * len(reachable) > len(voters)
 
     def new_txn_id(self, commit_group: str, user: int) -> bytes:
         self._counter += 1

@@ -12,7 +12,7 @@ from nodes.core.txn.gateway.session import TxnSession
 from nodes.core.txn.messages import DEADLOCK, ENDED, FAILED, TXN_TOO_OLD, WOUNDED, Refused
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
-from nodes.gateway.dispatch.attempts import DEFAULT_COMMIT_GROUP, AttemptRegistry
+from nodes.gateway.dispatch.attempts import AttemptRegistry
 from nodes.gateway.execution.access import NO_OP, LockingAccess, across_splits
 from nodes.gateway.execution.services import Services
 from nodes.recorders.trace import AttemptRecord
@@ -88,10 +88,11 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
     attempts = gateway.attempts
     while True:
         await attempts.fetch_timestamp(deadline)
-        txn = attempts.new_txn_id(DEFAULT_COMMIT_GROUP, user)
+        commit_group = attempts.choose_coordinator()
+        txn = attempts.new_txn_id(commit_group, user)
         priority = priority or priorities.timestamp_priority(attempts.newest_ts, txn)
         outcome = await attempt_in_steps(
-            gateway, txn, priority, DEFAULT_COMMIT_GROUP, None, deadline, work, partial(_validate, attempts, txn)
+            gateway, txn, priority, commit_group, None, deadline, work, partial(_validate, attempts, txn)
         )
         if isinstance(outcome, Committed):
             return

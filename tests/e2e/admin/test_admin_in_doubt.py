@@ -15,14 +15,14 @@ from nodes.sql.keys import shard_slot
 from nodes.sql.shard_map import ShardMap
 from tests.support import browser as browsers
 from tests.support.browser import Window
-from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, begin_in, running_cluster
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
 from txstore.errors import OutcomeUnknown, StoreError
 from txstore.protocol.requests import ABORTED, COMMITTED, IN_DOUBT, TxnSummary
 
-pytestmark = pytest.mark.alone  # both writes must begin within the second for which the gateway keeps a timestamp
+pytestmark = pytest.mark.alone  # the second write must begin within the second for which the gateway keeps a timestamp
 
 NODES, SHARDS, REPLICAS = 5, 5, 3
 PLACEMENT = initial_placement(NODES, SHARDS, REPLICAS)
@@ -40,10 +40,8 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 def available_shards() -> list[int]:
-    """Returns two shards that keep a majority while the commit group has none. The first one also keeps its leader, so
-    two writes reach it in the order in which they were sent."""
-    alive = [shard for shard in range(1, SHARDS + 1) if len(set(PLACEMENT[f"s{shard}"]) & set(STOPPED)) <= 1]
-    return sorted(alive[:2], key=lambda shard: PLACEMENT[f"s{shard}"][0] in STOPPED)
+    """Returns two shards that keep their leader and a majority while the commit group has none."""
+    return [shard for shard in range(1, SHARDS + 1) if set(PLACEMENT[f"s{shard}"][:2]).isdisjoint(STOPPED)]
 
 
 def row_of(shard: int) -> int:
@@ -70,12 +68,12 @@ def test_a_transaction_in_doubt_is_shown_and_can_be_resolved(cluster: LocalClust
             client.execute_many([("INSERT INTO held (id, balance) VALUES ($1, 100)", [row]) for row in rows])
             window = Window(browser, web.address, 1440, "light")
             window.log_in(web.password)
-            client.execute(ADD, [0, rows[0]])  # an idle gateway would first wait for the oracle, which is about to stop
+            client.execute(ADD, [0, rows[0]])  # so that the plan is known
+            txn = begin_in(client, "c1", timeout=15.0)
+            txn.execute_many([(ADD, [1, row]) for row in rows])
             for node in STOPPED:
                 cluster.pause(node)
-            steps = [(ADD, [1, row]) for row in rows]
-            commit = threads.submit(client.execute_many, steps, timeout=15.0)  # it must outlast an election
-            eventually(lambda: client.running().locks)
+            commit = threads.submit(txn.commit)
             waiting = threads.submit(client.execute, ADD, [10, rows[0]], timeout=300.0)  # and this all the browsing
             found = eventually(lambda: in_doubt(client))
             _check_pages(window, found)

@@ -56,7 +56,7 @@ class ClientGroup:
 
     def client(self, *nodes: int) -> Cluster:
         chosen = [self.addresses[node] for node in nodes or self.addresses]
-        return Cluster.connect(",".join(chosen), secret=self.secret)
+        return Cluster.connect(",".join(chosen), secret=self.secret, discover=False)
 
 
 class ClientThread(threading.Thread, ABC):

@@ -85,7 +85,7 @@ def refuse_join_tokens(bed: Testbed) -> None:
 
 def refusal_of(address: str, credential: str) -> str:
     try:
-        with Cluster.connect(f"{address}:7101", secret=credential) as cluster:
+        with Cluster.connect(f"{address}:7101", secret=credential, discover=False) as cluster:
             cluster.status(wide=False)
     except AuthenticationFailed as error:
         return str(error)

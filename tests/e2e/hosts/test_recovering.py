@@ -21,7 +21,7 @@ from txstore.server.launcher import up
 
 def client_of(data_dir: DataDir) -> Cluster:
     host = data_dir.require_host()
-    return Cluster.connect(host.at(host.node_port), secret=data_dir.cluster_secret_file, timeout=60)
+    return Cluster.connect(host.at(host.node_port), secret=data_dir.cluster_secret_file, timeout=60, discover=False)
 
 
 def has_members(client: Cluster, *nodes: int) -> bool:

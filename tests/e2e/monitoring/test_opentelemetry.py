@@ -23,6 +23,7 @@ from tests.support.rest import PATH, ApiClient, ApiResponse
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
+from txstore.protocol import ids
 from txstore.server.tracing import traceparent
 
 POST = f"POST {PATH}"
@@ -88,6 +89,10 @@ def span_attributes(span: Any) -> dict[str, Any]:
     return {each.key: getattr(each.value, each.value.WhichOneof("value")) for each in span.attributes}
 
 
+def decision(id: str) -> str:
+    return f"decision {ids.commit_group_of(ids.from_text(id))}"
+
+
 def parents(spans: dict[str, Span]) -> dict[str, str]:
     names = {span.span_id: name for name, span in spans.items()}
     return {name: names.get(span.parent_span_id, "") for name, span in spans.items()}
@@ -99,7 +104,7 @@ def test_a_transfer_is_one_complete_trace_below_the_callers_span(web: WebServer,
     with caller.get_tracer("shop").start_as_current_span("checkout"):
         parent = traceparent()
         response = post(web, parent, add(-1, SOURCE), add(1, TARGET))
-    phases = [f"prepare {FROM}", f"prepare {TO}", "decision c1", f"commit {FROM}", f"commit {TO}"]
+    phases = [f"prepare {FROM}", f"prepare {TO}", decision(response.body["id"]), f"commit {FROM}", f"commit {TO}"]
     expected = {"checkout": "", POST: "checkout", "transaction": POST} | dict.fromkeys(phases, "transaction")
     spans = collector.wait_for(parent, *expected)
     assert {name: above for name, above in parents(spans).items() if "lock wait" not in name} == expected
@@ -107,7 +112,7 @@ def test_a_transfer_is_one_complete_trace_below_the_callers_span(web: WebServer,
     assert span_attributes(spans["transaction"])["txstore.transaction.id"] == response.body["id"]
     assert span_attributes(spans["transaction"])["txstore.complete"]
     for shard in (FROM, TO):
-        order = ("checkout", POST, "transaction", f"prepare {shard}", "decision c1", f"commit {shard}")
+        order = ("checkout", POST, "transaction", f"prepare {shard}", decision(response.body["id"]), f"commit {shard}")
         starts = [spans[name].start_time_unix_nano for name in order]
         assert starts == sorted(starts)
     assert all(span.start_time_unix_nano < span.end_time_unix_nano and not span.status.code for span in spans.values())
@@ -145,7 +150,7 @@ def test_an_interactive_transaction_appears_below_its_commit(web: WebServer, col
     assert post(web, parent, add(-1, SOURCE), add(1, TARGET), path=f"/{id}/statements").status == 200
     assert post(web, parent, path=f"/{id}/commit").status == 200
     requests = [POST, POST + "/{id}/statements", POST + "/{id}/commit"]
-    spans = collector.wait_for(parent, *requests, "decision c1", f"commit {FROM}", f"commit {TO}")
+    spans = collector.wait_for(parent, *requests, decision(id), f"commit {FROM}", f"commit {TO}")
     assert parents(spans)["transaction"] == requests[-1]
     assert {span_attributes(spans[name])["txstore.transaction.id"] for name in requests} == {id}
 

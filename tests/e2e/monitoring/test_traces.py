@@ -75,7 +75,7 @@ def test_every_node_returns_all_steps_of_a_transfer_over_two_shards(bank: Cluste
         assert shard_steps == [trace_events.ARRIVED, trace_events.EVALUATED, trace_events.PREPARED, trace_events.ENDED]
     decisions = [step for step in trace.steps if step.step == trace_events.DECISION]
     assert {(step.group, step.detail["slot"], step.detail["commit_ts"]) for step in decisions} == {
-        ("c1", decisions[0].detail["slot"], reply.commit_ts)
+        (ids.commit_group_of(ids.from_text(reply.id)), decisions[0].detail["slot"], reply.commit_ts)
     }
     gateway = [step.step for step in trace.steps if step.group == ""]
     assert gateway[0] == trace_events.BEGUN

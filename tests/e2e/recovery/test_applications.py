@@ -30,7 +30,7 @@ from txstore.server.operations import credentials
 
 
 def connect(cluster: LocalCluster, secret: str | Path, node: int = 1) -> Cluster:
-    return Cluster.connect(cluster.addresses[node], secret=secret, timeout=TIMEOUT_S)
+    return Cluster.connect(cluster.addresses[node], secret=secret, timeout=TIMEOUT_S, discover=False)
 
 
 def manage(*arguments: object) -> str:

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support import bank
-from tests.support.cluster import running_cluster
+from tests.support.cluster import begin_in, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.protocol.requests import ABORTED, IN_DOUBT
@@ -26,10 +26,9 @@ def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_sha
         shards = {shard for shard in rows if set(members[shard][:2]) <= set(others)}
         assert len(shards) == 2
         steps = [(bank.INCREMENT, [rows[shard]]) for shard in sorted(shards)]
-        with cluster.client(*others) as client:
+        with cluster.client(others[-1]) as client:
             bank.create(client, cluster.shards)
-            txn = client.transaction()
-            txn.begin()
+            txn = begin_in(client, "c1")
             txn.execute_many(steps)
             cluster.kill(*coordinators)
             commit = thread.submit(txn.commit)

@@ -90,11 +90,14 @@ def test_an_interactive_transaction_that_only_reads_writes_no_entry(
         assert txn.reply is not None
         assert (txn.reply.commit_ts, len(txn.reply.shards)) == (0, 2)
 
-    before = all_slots(local_cluster)["c1"]
+    def decision_slots() -> int:
+        return sum(slot for group, slot in all_slots(local_cluster).items() if group[0] == "c")
+
+    before = decision_slots()
     entries, syncs = measure(local_cluster, read)
     assert all(count <= WATERMARK_ENTRIES for count in entries.values()), entries
     if is_quiet:
-        assert all_slots(local_cluster)["c1"] - before < RUNS / 2
+        assert decision_slots() - before < RUNS / 2
         assert syncs < RUNS
 
 

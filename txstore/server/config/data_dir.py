@@ -237,9 +237,9 @@ class DataDir:
 
     def client_options(self) -> dict[str, Any]:
         """Returns the arguments of `Cluster.connect` for the servers, or {} before the first `up`. A host prefers its
-        own node once that is a member."""
+        own nodes once it is a member."""
         host, addresses = self.host(), ",".join(self.node_addresses())
-        local = host.node_addresses[self.host_nodes()[0]] if host and host in self.hosts() else ""
+        local = ",".join(host.node_addresses[n] for n in self.host_nodes()) if host and host in self.hosts() else ""
         return {"addresses": addresses, "secret": self.cluster_secret_file, "local_node": local} if addresses else {}
 
     def credential_file(self, role: str) -> Path:

@@ -5,6 +5,7 @@ when another arrives.
 """
 
 import asyncio
+import itertools
 import logging
 import resource
 import secrets
@@ -59,6 +60,7 @@ class PgwireServer:
         self._options: dict[str, object] = {}
         self._cluster: AsyncCluster | None = None
         self._has_cluster = False
+        self._session_numbers = itertools.count(1)
         self._hub = NotificationHub(lambda: self._client(0))
         self._databases = Databases(lambda: self._client(0), self._sessions.values())
 
@@ -165,8 +167,15 @@ class PgwireServer:
         while not pid or pid in user.sessions:
             pid = secrets.randbelow(2**31)
         key = pid.to_bytes(4, "big") + secrets.token_bytes(4)
+        number = next(self._session_numbers)
         session = SqlSession(
-            user, pid, channel, lambda: self._client(user.account.id), self._hub, self._databases, database
+            user,
+            pid,
+            channel,
+            lambda: self._client(user.account.id).for_session(number),
+            self._hub,
+            self._databases,
+            database,
         )
         apply_defaults(session, database)
         for name, value in (*user.account.settings, *options.items()):
