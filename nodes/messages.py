@@ -57,10 +57,12 @@ class SegmentBoundaries(msgspec.Struct, array_like=True, frozen=True, tag=194):
 
 class RecoveryPoint(msgspec.Struct, array_like=True, frozen=True, tag=198):
     """This journal record says that the node's logs are chosen up to `slots` (by group), and that these entries contain
-    every commit at or below `ts`. It replaces earlier ones."""
+    every commit at or below `ts`. `splits` has the timestamps at which shards have split; `slots` may lack these
+    shards. It replaces earlier ones."""
 
     ts: int = 0
     slots: dict[str, int] = {}
+    splits: dict[int, int] = {}
 
 
 class LogReset(msgspec.Struct, array_like=True, frozen=True, tag=195):

@@ -1,7 +1,8 @@
 """Turns the replicas of one node into a whole cluster, as of the node's recovery point (decision 017).
 
 Each store applies its log up to the point's slot, is rewound to the point's timestamp, and gets this node as its only
-member. The rest of the logs is dropped. This module opens no file, so the simulator runs it too.
+member. The rest of the logs is dropped. The shards are those of the point, so a later split is undone. This module
+opens no file, so the simulator runs it too.
 
 *Invariants*: the result has exactly the commits at or below the point, which are a prefix of the serial order. No entry
 is applied unless it is known to be chosen. The oracle, the sequences and the catalog version continue beyond every
@@ -19,16 +20,17 @@ from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.bootstrap import ClusterIdentity
-from nodes.core.engine import StoreManager
+from nodes.core.engine import CHILD_BASE_SLOT, StoreManager
 from nodes.core.entry import Entry
 from nodes.core.membership import (
     CONFIG_CHANGE_PREFIX,
     ClusterMembership,
+    Configuration,
     Members,
     ReplicaAdded,
     ReplicaRemoved,
+    Split,
     encode_members,
-    initial_configuration,
     newer,
 )
 from nodes.core.oracle import at_ms
@@ -52,11 +54,12 @@ from nodes.core.txn.entries import (
     decode_shard_entry,
 )
 from nodes.core.txn.participant.state import ShardState
-from nodes.messages import RecoveryPoint, encode_record
+from nodes.messages import NODE_CODE, RecoveryPoint, encode_record
 from nodes.replicas.loader import create_system_tables
-from nodes.replicas.router import initial_placement
+from nodes.replicas.router import initial_configurations, initial_placement
 from nodes.sql import sequences
 from nodes.sql.schema import SEQUENCE, Image, TableDef
+from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -79,18 +82,22 @@ class Rebuilt:
     lost: dict[bytes, int]
 
 
+def _first_configuration(node: int, initial: Configuration | None, records: list[Any]) -> Configuration | None:
+    """Returns the members with which the node's replica of a group began, or None if it has none."""
+    changes = [each for each in records if isinstance(each, ReplicaAdded | ReplicaRemoved)]
+    if changes:
+        return changes[-1].configuration if isinstance(changes[-1], ReplicaAdded) else None
+    return initial if initial is not None and node in initial.members.all else None
+
+
 class StoppedReplica:
     """`tail` has the decoded entries that `catch_up` has left out, which may or may not be chosen."""
 
-    def __init__(self, node: int, name: str, voters: tuple[int, ...], records: list[Any], stores: StoreManager) -> None:
-        changes = [each for each in records if isinstance(each, ReplicaAdded | ReplicaRemoved)]
-        if not (isinstance(changes[-1], ReplicaAdded) if changes else node in voters):
-            raise Unrecoverable(f"it has no replica of {name}")
-        self.node, self.name, self.records = node, name, records
+    def __init__(self, node: int, name: str, first: Configuration, records: list[Any], stores: StoreManager) -> None:
+        self.node, self.name, self._added_at = node, name, first.slot
+        self.records = [Compacted(CHILD_BASE_SLOT, 0), *records] if first.slot == CHILD_BASE_SLOT else records
         self.store = cast(SqliteStore, stores.open(name))
-        self.configuration = self.store.configuration or initial_configuration(*voters)
-        if changes and isinstance(changes[-1], ReplicaAdded):
-            self.configuration = newer(self.configuration, changes[-1].configuration)
+        self.configuration = newer(self.store.configuration or first, first)
         self.tail: list[Any] = []
 
     @property
@@ -99,6 +106,8 @@ class StoppedReplica:
 
     def catch_up(self, slot: int) -> None:
         """Applies the entries up to a slot that is chosen and durable here."""
+        if self.store.applied < slot < self._added_at:
+            raise Unrecoverable(f"its replica of {self.name} has lost its store in a move")
         is_shard = isinstance(self.store, SqliteEngine)
         chosen, tail = self._raft_entries(slot) if is_shard else self._paxos_entries(slot)
         self._apply(chosen)
@@ -157,12 +166,10 @@ class Survivor:
         records: dict[int, list[Any]],
         stores: StoreManager,
     ) -> None:
-        self._node, self._identity, self.ts = node, identity, point.ts
-        placement = initial_placement(len(identity.incarnations), identity.shards, identity.replicas)
-        self._replicas = {
-            name: StoppedReplica(node, name, voters, records.get(ids.group_code(name), []), stores)
-            for name, voters in placement.items()
-        }
+        self._node, self._stores, self.ts, self._splits = node, stores, point.ts, point.splits
+        self._map = ShardMap(identity.shards, tuple(sorted(point.splits)))
+        self._replicas = self._open_replicas(identity, point, records)
+        self._later = [name for name in self._replicas if self._is_later(name)]
         self._shards = {
             name: each.store for name, each in self._replicas.items() if isinstance(each.store, SqliteEngine)
         }
@@ -174,17 +181,42 @@ class Survivor:
         nodes = {*identity.incarnations, *(each.node for each in self.membership.joined)}
         self.others = sorted(nodes - {node, *self.membership.removed})
 
+    def _open_replicas(
+        self, identity: ClusterIdentity, point: RecoveryPoint, records: dict[int, list[Any]]
+    ) -> dict[str, StoppedReplica]:
+        """Deletes the other stores, which a later split or move would mistake for its own."""
+        voters = initial_placement(len(identity.incarnations), identity.shards, identity.replicas)
+        initial, replicas = initial_configurations(voters, identity.incarnations), {}
+        journaled = [ids.group_name(code) for code in sorted(records) if code != NODE_CODE]
+        for name in dict.fromkeys([*initial, *self._map.names, *journaled]):
+            own, is_retired = records.get(ids.group_code(name), []), ids.group_code(name) in point.splits
+            first = _first_configuration(self._node, initial.get(name), own)
+            if first is not None and (name in point.slots or not is_retired):
+                replicas[name] = StoppedReplica(self._node, name, first, own, self._stores)
+            elif is_retired or self._is_later(name):
+                self._stores.drop(name, None)
+            else:
+                raise Unrecoverable(f"it has no replica of {name}")
+        return replicas
+
+    def _is_later(self, group: str) -> bool:
+        """Returns whether a split that the point lacks has made this group. It only tells what is lost."""
+        return group[0] == "s" and self._map.nearest_known(ids.group_code(group)) != ids.group_code(group)
+
     def rebuild(self, clock_ms: int, skipped_values: int) -> Rebuilt:
         """Each sequence skips `skipped_values`, which the lost nodes may have handed out."""
         self._check_history()
         lost = dict(self._unfinished())
         reserved = max(at_ms(clock_ms), *self._known_timestamps(), *lost.values()) + at_ms(MARGIN_MS)
         catalog_version = max(each.catalog_version for each in self._shards.values())
+        drawn = self._sequence_rows()
+        for name in self._later:
+            lost |= rewind.commits_after(self._shards.pop(name), self.ts)
+            self._stores.drop(name, self._replicas.pop(name).store)
         for name, engine in self._shards.items():
-            drawn = self._sequence_rows(name)
             lost |= rewind.rewind_shard(engine, self.ts, catalog_version)
             for each in engine.tables():
-                if each.kind == SEQUENCE and sequences.shard_of(each, self._identity.shards) == name:
+                if each.kind == SEQUENCE and sequences.shard_of(each, self._map) == name:
                     _advance_sequence(engine, each, drawn[each.id], skipped_values, reserved)
         for store in self._coordinators:
             lost |= rewind.rewind_decisions(store, self.ts, reserved)
@@ -195,7 +227,7 @@ class Survivor:
         if not self.ts:
             raise Unrecoverable("it has never been up to date in all groups at once")
         for name, engine in self._shards.items():
-            if self.ts < min(engine.watermarks.horizon, engine.watermarks.largest_ts):
+            if name not in self._later and self.ts < min(engine.watermarks.horizon, engine.watermarks.largest_ts):
                 time = f"{ids.time_at(self.ts):%Y-%m-%d %H:%M:%S} UTC"
                 raise Unrecoverable(f"some groups are complete only up to {time}, and {name} keeps no history that old")
 
@@ -214,6 +246,8 @@ class Survivor:
 
     def _is_kept(self, txn: bytes) -> bool:
         """A tail may have a late copy of an entry whose transaction had already committed."""
+        if ids.commit_group_of(txn) not in self._replicas:
+            return False
         store = self._replicas[ids.commit_group_of(txn)].store
         if isinstance(store, SqliteDecisions):
             return (record := store.decision(txn)) is not None and bool(decode_decision(record).commit)
@@ -222,25 +256,33 @@ class Survivor:
 
     def _known_timestamps(self) -> Iterator[int]:
         yield from (max(each.watermarks.largest_ts, each.watermarks.horizon) for each in self._shards.values())
+        yield from self._splits.values()
         yield from (each.watermarks().reserved for each in self._coordinators)
         yield from (each.until for each in self._tails() if isinstance(each, ReserveTimestamps))
 
-    def _sequence_rows(self, shard: str) -> dict[int, list[list[int]]]:
-        """Returns the newest rows of each sequence, from the store and from the tail of the log."""
-        engine = self._shards[shard]
-        found = [each.table for each in engine.lifetimes() if each.table.kind == SEQUENCE]
-        rows = {each.id: [list(row[1:]) for row in rewind.current_rows(engine, each)] for each in found}
-        for entry in self._replicas[shard].tail:
+    def _sequence_rows(self) -> dict[int, list[list[int]]]:
+        """Returns the newest rows of each sequence, from the stores and from the tails of the logs."""
+        rows: dict[int, list[list[int]]] = {}
+        for engine in [each for name, each in self._shards.items() if ids.group_code(name) not in self._splits]:
+            for sequence in [each.table for each in engine.lifetimes() if each.table.kind == SEQUENCE]:
+                rows.setdefault(sequence.id, []).extend(list(row[1:]) for row in rewind.current_rows(engine, sequence))
+        for entry in self._tails():
             for image in entry.images if isinstance(entry, CommitTxn) else ():
                 if image.table in rows and image.row is not None:
                     rows[image.table].append(image.row)
         return rows
 
     def _members(self, group: str) -> Members:
+        """A retired shard without a replica here counts as deleted, so its outcomes have expired."""
         removed = tuple(sorted({*self.others, *self.membership.removed} - {self._node}))
+        members = Members((self._node,), former=removed)
+        if split_ts := self._splits.get(ids.group_code(group)):
+            return replace(members, split=Split(split_ts, members.voters))
+        if group != SYSTEM_SHARD:
+            return members
         joined = tuple(each for each in self.membership.joined if each.node == self._node)
-        membership = ClusterMembership(joined, {}, removed) if group == SYSTEM_SHARD else ClusterMembership()
-        return Members((self._node,), former=removed, membership=membership)
+        deleted = {shard: ts for shard, ts in self._splits.items() if ids.group_name(shard) not in self._replicas}
+        return replace(members, membership=ClusterMembership(joined, {}, removed, deleted))
 
 
 def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list[int]], skipped: int, ts: int) -> None:

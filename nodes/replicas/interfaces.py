@@ -35,6 +35,7 @@ class Journaled(Protocol):
 
 class LocalPlacement(Journaled, Protocol):
     def is_joining(self, code: int) -> bool: ...
+    def split_ts(self, shard: int) -> int: ...
 
 
 class Replica(Host, Protocol):

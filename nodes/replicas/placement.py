@@ -166,6 +166,11 @@ class Placement:
         """Returns the number of the shard whose split makes this group, or 0."""
         return self.driver.shards.parent_of(ids.group_code(group)) if group[0] == "s" else 0
 
+    def split_ts(self, shard: int) -> int:
+        """Returns 0 unless this node knows when the shard has split."""
+        split = self.members(ids.group_name(shard)).split
+        return self.membership.deleted.get(shard, 0) if split is None else split.ts
+
     def is_joining(self, code: int) -> bool:
         """Returns whether this node is about to start a replica."""
         return code in self._joining or self._is_due_child(code)

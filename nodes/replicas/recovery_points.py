@@ -5,11 +5,12 @@ A log alone cannot tell an idle group from one in which this replica lags. So th
     draw a timestamp ──> each shard closes it, or less ──> each coordinator group names its slot ──> RecoveryPoint
 
 An answer counts once the local replica has applied its slot. The coordinator groups are asked only for a timestamp that
-all shards have closed, so their slots cover the decisions of all commits up to it.
+all shards have closed, so their slots cover the decisions of all commits up to it. Only live shards are asked, because
+the children of a split have their parent's history. A retired shard is part of a point only for its outcomes.
 
 *Invariant*: the entries up to the slots of a recorded point are chosen and durable here. They contain every commit at
 or below its timestamp, with its decision.
-*Left out*: a node without a replica of every group records nothing.
+*Left out*: a node without a replica of every live group records nothing.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from nodes.core.txn.messages import ClosedTimestampRequest, ClosedTimestampRespo
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.messages import NODE_CODE, RecoveryPoint, encode_record
 from nodes.replicas.interfaces import LocalNode
+from nodes.sql.shard_map import ShardMap
+from txstore.protocol import ids
 
 POLL_TICKS = 10  # while there are commits above the point
 
@@ -32,6 +35,7 @@ class RecoveryPoints:
         self.durable_ts = 0
         self._driver = driver
         self._closed = {name: ClosedTimestampResponse(name, 0, 0) for name in groups}  # their slots are applied
+        self._shards = ShardMap(driver.shards.initial)
         self._unapplied: dict[str, ClosedTimestampResponse] = {}
         self._point = RecoveryPoint()
         self._is_started = False
@@ -57,6 +61,8 @@ class RecoveryPoints:
         driver = self._driver
         if not self._is_started or len(driver.groups) < len(self._closed):
             return
+        if self._shards is not driver.shards:
+            self._follow_splits()
         if self._unapplied:
             self._advance()
         if driver.now % POLL_TICKS == 0 and not self._is_drawing and self._is_poll_due():
@@ -64,9 +70,19 @@ class RecoveryPoints:
             self._polled_at = driver.now
             driver.timestamp(self._poll)
 
+    def _follow_splits(self) -> None:
+        self._shards = self._driver.shards
+        for name in map(ids.group_name, self._shards.retired):
+            self._closed.pop(name, None)
+            self._unapplied.pop(name, None)
+        for name in self._shards.names:
+            self._closed.setdefault(name, ClosedTimestampResponse(name, 0, 0))
+
     def _is_poll_due(self) -> bool:
         """The point also advances at rest, so that it stays within the history that the shards keep."""
         driver = self._driver
+        if any(driver.applied_slot(name) < 0 for name in self._closed):
+            return False
         if driver.now - self._polled_at >= driver.constants.hold_every_ms // TICK_MS:
             return True
         machines = [group.machine for group in driver.groups.values()]
@@ -92,8 +108,18 @@ class RecoveryPoints:
             self._ask("c", shards_ts)
         ts = min(answer.ts for answer in self._closed.values())
         if ts > self._point.ts:
-            self._point = RecoveryPoint(ts, {name: answer.slot for name, answer in self._closed.items()})
-            self._driver.persist(self.records()[0], lambda: self._on_durable(ts))
+            self._record(ts)
+
+    def _record(self, ts: int) -> None:
+        driver = self._driver
+        slots = {name: answer.slot for name, answer in self._closed.items()}
+        splits = {shard: driver.placement.split_ts(shard) for shard in self._shards.retired}
+        for group in [driver.groups[shard] for shard in splits if shard in driver.groups]:
+            if isinstance(group.machine, Shard) and group.machine.state.split is not None:
+                slots[group.group] = group.applied_slot
+        if all(splits.values()):
+            self._point = RecoveryPoint(ts, slots, splits)
+            driver.persist(self.records()[0], lambda: self._on_durable(ts))
 
     def _on_durable(self, ts: int) -> None:
         self.durable_ts = ts

@@ -13,6 +13,8 @@ from functools import cached_property, partial
 from typing import Any
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from nodes.constants import Constants
 from nodes.messages import SplitRequest, peer_codec
 from nodes.sql.shard_map import ShardMap
@@ -75,6 +77,13 @@ class LockstepCluster(SimCluster):
             return not is_waiting and all(self.leader_of(f"s{each}") for each in children)
 
         self.run_until(is_done, 100 * MS)
+
+    def delete(self, shard: str) -> None:
+        """Deletes a retired shard, whether it has expired or not."""
+        members = self.leader_of("s0").configuration.members
+        deleted = members.membership.deleted | {ids.group_code(shard): self.leader_of(shard).machine.state.split.ts}
+        self.leader_of("s0").reconfigure(replace(members, membership=replace(members.membership, deleted=deleted)))
+        self.run_until(lambda: not any(shard in node.stores.live for node in self.nodes.values()))
 
     def depose(self, group: str) -> int:
         """Lets the others elect a new leader, and returns the old one, which still believes that it leads."""

@@ -39,6 +39,7 @@ from tests.sim.env.journal import SimJournal, _read
 from tests.sim.env.stores import SimStores
 from tests.sim.env.timeline import SECOND
 from tests.sim.faults import FAULT_PHASE
+from tests.sim.lockstep import LockstepCluster
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import ACCOUNTS, Operation, Steps, as_received
 from txstore.protocol import ids
@@ -178,21 +179,27 @@ class Disasters:
 
 
 @contextmanager
-def serving_alone(copy: DiskCopy, rebuilt: Rebuilt, old: Simulation) -> Iterator[Callable[[Steps], Reply]]:
-    with closing(SimCluster(0, old.shards, lambda _: None)) as cluster:
+def started_alone(copy: DiskCopy, rebuilt: Rebuilt, old: SimCluster) -> Iterator[LockstepCluster]:
+    with closing(LockstepCluster(0, old.cluster_identity.shards, lambda _: None)) as cluster:
         for number in cluster.nodes:
             cluster.decommission(number)
         cluster.close()
-        cluster.nodes |= {number: SimNode(cluster, number) for number in old.cluster.nodes}
+        cluster.nodes |= {number: SimNode(cluster, number) for number in old.nodes}
         node = cluster.nodes[copy.node]
         node.stores, process = copy.stores, SimProcess(node)
         (journal := SimJournal(process, node.disk, node.write_history, node.rng)).read()
         journal.append(rebuilt.records)
         node._open(process, journal, read_records(rebuilt.records))
+        yield cluster
+
+
+@contextmanager
+def serving_alone(copy: DiskCopy, rebuilt: Rebuilt, old: Simulation) -> Iterator[Callable[[Steps], Reply]]:
+    with started_alone(copy, rebuilt, old.cluster) as cluster:
 
         def run(steps: Steps) -> Reply:
             request, replies = Operation(0, steps, copy.node, False, False, 8_000).request, list[Any]()
-            process.driver.gateway.submit(request, 0, False, b"", lambda _: None, replies.append)
+            cluster.drivers()[0].gateway.submit(request, 0, False, b"", lambda _: None, replies.append)
             while not replies:
                 cluster.run(SECOND // 10)
             assert isinstance(replies[0], Reply), replies

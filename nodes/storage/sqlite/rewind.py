@@ -51,6 +51,11 @@ def rewind_decisions(store: SqliteStore, ts: int, reserved: int) -> dict[bytes, 
     return undone
 
 
+def commits_after(store: SqliteStore, ts: int) -> dict[bytes, int]:
+    """Returns what `rewind_shard` would, and changes nothing."""
+    return _commits_after(store._main, "engine_outcome", ts) | _commits_after(store._main, "engine_home_outcome", ts)
+
+
 def current_rows(store: SqliteStore, table: TableDef) -> list[tuple[int, ...]]:
     """Returns the rows of a sequence, each with its timestamp in front."""
     exists = store._main.read("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.id,))
@@ -68,9 +73,13 @@ def _rewriting(store: SqliteStore) -> Iterator[SqliteConnection]:
     store._load()
 
 
-def _abort_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
+def _commits_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
     found = ((txn, decode_outcome_head(record)) for txn, record in connection.execute(f"SELECT * FROM {outcomes}"))
-    undone = {txn: outcome.commit_ts for txn, outcome in found if outcome.commit_ts > ts}
+    return {txn: outcome.commit_ts for txn, outcome in found if outcome.commit_ts > ts}
+
+
+def _abort_after(connection: SqliteConnection, outcomes: str, ts: int) -> dict[bytes, int]:
+    undone = _commits_after(connection, outcomes, ts)
     aborted = encode(OutcomeRecord(False, 0, LOST))
     connection.cursor.executemany(f"UPDATE {outcomes} SET record = ? WHERE txn = ?", [(aborted, txn) for txn in undone])
     return undone

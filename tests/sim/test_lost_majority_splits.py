@@ -1,0 +1,150 @@
+"""Rebuilds a cluster from n1 before, during and after splits (decision 017)."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.snapshot_transfer import SnapshotChunk
+from nodes.recovery.survivor import Survivor
+from nodes.replicas.recovery_points import RecoveryPoints
+from tests.sim.env.cluster import SimCluster
+from tests.sim.env.stores import SimStores
+from tests.sim.env.timeline import SECOND
+from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.test_lost_majority import DiskCopy, started_alone
+from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, rows
+from txstore.protocol import ids
+from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED
+
+UNSPLIT, SPLIT = ["s1"], ["s2", "s3"]
+
+
+class History:
+    """`txns` has the ids of the writes, each of which adds 1 to one row. `drawn` is the sequence's last value."""
+
+    def __init__(self, cluster: LockstepCluster) -> None:
+        self.cluster, self.client = cluster, Client(cluster, 2)
+        self.txns: list[str] = []
+        self.drawn = 0
+
+    def write(self) -> None:
+        self.client.rounds(f"UPDATE t SET n = n + 1 WHERE id = {len(self.txns)}")
+        self.txns.append(self.client.response.id)
+        self.drawn += 1_000
+        self.client.rounds("SELECT setval('s', $1)", self.drawn)
+        self.cluster.run(2 * SECOND)
+
+    def ignore_answers(self, group: str) -> None:
+        """Holds back the point of n1, as if its replica of only this group lagged."""
+        points: Any = self.cluster.drivers()[0].recovery_points
+        points.on_closed = lambda message: message.shard == group or RecoveryPoints.on_closed(points, message)
+
+    def check(self, kept: int, shards: list[str], states: list[str], has_all_logs: bool = True) -> None:
+        """The first `kept` writes survive, and the first ones have these `states`."""
+        copy = DiskCopy(self.cluster.nodes[1], random.Random(0))
+        rebuilt = Survivor(1, self.cluster.cluster_identity, copy.point, copy.records, copy.stores).rebuild(0, 0)
+        with started_alone(copy, rebuilt, self.cluster) as cluster:
+            client = Client(cluster, 1)
+            assert rows(client, TOTAL) == [[ROWS, SUM + kept]]
+            assert client.driver.shards.names == shards
+            assert [
+                name for name, each in client.driver.placement.all_members().items() if not each.split and name > "s0"
+            ] == shards
+            for txn, state in zip(self.txns, states, strict=False):
+                client._count(partial(client.driver.gateway.rpc.txn_status, txn, True, 10_000))
+                assert client.response.state == state
+            if has_all_logs:
+                assert [txn for txn in self.txns if ids.from_text(txn) in rebuilt.lost] == self.txns[kept:]
+                assert rows(client, "SELECT nextval('s')") == [[self.drawn + 1]]
+            client.rounds("UPDATE t SET n = n + 1")
+            cluster.split(shards[0])
+            assert rows(client, TOTAL) == [[ROWS, SUM + kept + ROWS]]
+
+
+@pytest.fixture
+def history(monkeypatch: pytest.MonkeyPatch) -> Iterator[History]:
+    monkeypatch.setattr(SimCluster, "records_recovery_points", True)
+    with lockstep(*TABLE, "CREATE SEQUENCE s", shards=1) as cluster:
+        (history := History(cluster)).write()
+        yield history
+
+
+def test_the_point_moves_on_to_the_children(history: History) -> None:
+    history.cluster.split("s1")
+    history.write()
+    history.check(2, SPLIT, [COMMITTED, COMMITTED])
+
+
+def test_splits_after_the_point_are_undone(history: History) -> None:
+    history.ignore_answers("c3")
+    for shard in ("s1", "s2"):
+        history.write()
+        history.cluster.split(shard)
+    history.write()
+    history.check(1, UNSPLIT, [COMMITTED, ABORTED])
+
+
+@pytest.mark.long
+def test_a_node_that_has_not_built_the_children_keeps_the_parent(history: History) -> None:
+    cluster: Any = history.cluster
+    cluster.drivers()[0].groups[1].splitter.tick = lambda: None
+    cluster.dropped = (SnapshotChunk,)
+    cluster.request_split("s1")
+    cluster.run_until(lambda: all(map(cluster.leader_of, SPLIT)))
+    history.write()
+    history.check(1, UNSPLIT, [COMMITTED], has_all_logs=False)
+
+
+@pytest.mark.long
+def test_children_are_rewound_to_before_their_split(history: History) -> None:
+    points: Any = history.cluster.drivers()[0].recovery_points
+    points._record = lambda ts: None
+    history.write()
+    history.ignore_answers("s0")
+    history.write()
+    history.cluster.split("s1")
+    del points._record
+    history.write()
+    history.check(2, SPLIT, [COMMITTED, COMMITTED, ABORTED, ABORTED])
+
+
+@pytest.mark.long
+def test_a_parent_may_be_deleted_after_the_point_or_before_it(history: History) -> None:
+    history.cluster.split("s1")
+    history.write()
+    history.cluster.delete("s1")
+    history.check(2, SPLIT, [EXPIRED, COMMITTED])
+    history.write()
+    history.check(3, SPLIT, [EXPIRED, COMMITTED, COMMITTED])
+
+
+def _without_split(self: Survivor, group: str, members: Any = Survivor._members) -> Any:
+    return replace(members(self, group), split=None)
+
+
+MUTANTS: dict[str, Any] = {
+    "the point stays with the parent": (
+        (RecoveryPoints, "_follow_splits", lambda self: None),
+        test_the_point_moves_on_to_the_children,
+    ),
+    "a retired shard serves again": ((Survivor, "_members", _without_split), test_the_point_moves_on_to_the_children),
+    "the stores of an undone split stay": (
+        (SimStores, "drop", lambda *_: None),
+        test_splits_after_the_point_are_undone,
+    ),
+}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("bug", MUTANTS)
+def test_a_mutant_is_found(bug: str, history: History, monkeypatch: pytest.MonkeyPatch) -> None:
+    edit, test = MUTANTS[bug]
+    monkeypatch.setattr(*edit)
+    with pytest.raises(AssertionError):
+        test(history)
