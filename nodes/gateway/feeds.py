@@ -25,7 +25,7 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.statements import decoded
 from nodes.sql import feed
 from nodes.sql.databases import require_database
-from nodes.sql.feed import FeedPosition, MergeChanges, ShardChanges
+from nodes.sql.feed import FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
 from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, Fragment, Lock, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
@@ -55,19 +55,25 @@ class FeedServer:
         return lambda: task.cancel(Unavailable("the client has gone"))
 
     async def _versions(self, request: VersionsRequest) -> Any:
-        """The fragment names locks on whole tables, so that its snapshot waits for the commits in flight."""
         gateway, scan = self._gateway, request.scan
         if request.user:
             raise Forbidden("only the cluster's own programs may make backups; nothing happened")
-        if scan.shard not in (CATALOG_SHARD, *gateway.host.shards.names):
-            raise NotFound(f"there is no shard {scan.shard[:20]!r}")
         if not all(0 <= each <= as_of.MAX_TIMESTAMP for each in (scan.after, scan.until, *scan.tables)):
             raise BadRequest("a timestamp or the id of a table is out of range")
         deadline = deadline_after(gateway.host.now, request.timeout_ms)
+        shard = 0 if scan.shard == CATALOG_SHARD else await gateway.reads.find_shard(scan.shard, deadline)
         ts = await self._timestamp(AsOf(ts=scan.until), deadline)
         if scan.after >= ts:
             return VersionsPage(ts)
         gateway.snapshots.refuse_cancelled(request.user, ts)
+        while shard not in gateway.host.shards.retired:
+            with suppress(StalePlan):  # the fragment has no plan, so the shard has split
+                return await self._read_versions(request, ts, deadline)
+        return VersionsPage(ts, successors=[f"s{each}" for each in gateway.host.shards.live_within(shard)])
+
+    async def _read_versions(self, request: VersionsRequest, ts: int, deadline: int) -> msgspec.Raw:
+        """The fragment names locks on whole tables, so that its snapshot waits for the commits in flight."""
+        gateway, scan = self._gateway, request.scan
         locks = [Lock(id, b"", "S") for id in ([CATALOG_TABLE] if scan.shard == CATALOG_SHARD else scan.tables)]
         parts = {scan.shard: [Fragment(0, "", [], [], locks, writes=False, versions=scan)]}
         _, rows = await gateway.reads.read(parts, deadline, AsOf(ts=ts, is_recent=True), None, request.user)
@@ -176,11 +182,11 @@ class FeedServer:
         for count, stream in enumerate(streams):
             is_full = count >= MAX_STREAMS or merge.size >= feed.PAGE_BYTES
             if stream.part != UPSERTS and (is_full or stream.columns != merge.columns):  # they mix with the DELETES
-                merge.unread = FeedPosition(stream.after, stream.table.id, 1)
+                merge.unread = FeedPosition(stream.after, stream.table.id, feed.FIRST_PHASE)
                 break
-            parts = feed.parts_for(stream, position, shards, request.limit)
+            fragment = feed.fragment_for(stream, position, request.limit, feed.PAGE_BYTES // len(shards))
+            parts = {shard: [fragment] for shard in shards}
             snapshot = AsOf(ts=stream.ts, is_recent=until is None)
             _, rows = await gateway.reads.read(parts, deadline, snapshot, None, request.user)
-            for number, shard in enumerate(parts, stream.first_shard(len(shards))):
-                merge.responses.append(ShardChanges(stream.table.id, number, stream.identity, rows[shard]))
+            merge.responses.append(StreamChanges(stream.table.id, stream.phase, stream.identity, list(rows.values())))
         return await gateway.statements.compute(merge, request.user, deadline)

@@ -83,9 +83,9 @@ class Gateway(Services):
         self._request_count = 0
         self.attempts = attempts = AttemptRegistry(host, catalog, self._deadlines)
         self.rpc = RpcClient(host, catalog, self._next_request_id)
-        self.statements = StatementProcessor(host, catalog, self.rpc, attempts, self._deadlines)
-        self.statistics = self.statements.statistics
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
+        self.statements = StatementProcessor(host, catalog, self.rpc, self.reads, attempts, self._deadlines)
+        self.statistics = self.statements.statistics
         self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
         self.snapshots = SnapshotRegistry(host)
         self.footprints = {}

@@ -1,7 +1,7 @@
 """Builds the fragments that read a table's changes, and merges them into a page (docs/architecture/17-change-feeds.md).
 
 A feed consists of streams. Most have one, but a hidden key, a TRUNCATE and a copy of the table add more. Changes are
-ordered by commit timestamp, then by stream, then by shard, and then by key. So only a shard compares keys.
+ordered by commit timestamp, then by stream, and then by key. So a position does not depend on the shards, which split.
 
 *Invariant*: consecutive pages have each change once. A page ends within a transaction only if it has no other.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 import re
+from bisect import bisect_right
 from typing import Any, ClassVar, NamedTuple
 
 import msgspec
@@ -22,38 +23,42 @@ from txstore.protocol.feed import Changes, RowChange
 from txstore.protocol.requests import Column, Value
 
 PAGE_BYTES = 2 << 20
+FIRST_PHASE, UPSERT_PHASE = "a", "b"  # order the streams that an entry has within one commit
 
-_POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([0-9]{1,4})_([A-Za-z0-9_-]+))?", re.ASCII)
+_POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab]|[0-9]{1,4})_([A-Za-z0-9_-]+))?", re.ASCII)
 _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
 _decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
 
 
 class FeedPosition(msgspec.Struct, array_like=True, frozen=True):
-    """Follows all commits to the table with this id up to `ts`. With a `shard`, it also follows the changes of the
-    commit `ts + 1` up to the row `key` there. The shards of UPSERTS are numbered after those of DELETES."""
+    """Follows all commits to the table with this id up to `ts`. With a `phase`, it also follows the changes of the
+    commit `ts + 1` up to the row `key` in that phase."""
 
     ts: int
     table: int
-    shard: int = 0
+    phase: str = ""
     key: list[Any] = []
 
     @property
     def text(self) -> str:
         key = base64.urlsafe_b64encode(msgspec.msgpack.encode(self.key)).decode().rstrip("=")
-        return f"{self.ts}_{self.table}_{self.shard}_{key}" if self.shard else f"{self.ts}_{self.table}"
+        return f"{self.ts}_{self.table}_{self.phase}_{key}" if self.phase else f"{self.ts}_{self.table}"
 
 
 def read_position(text: str) -> FeedPosition | None:
     """Returns None if the text does not look like a position. Raises BadRequest for a garbled one."""
     if (found := _POSITION.fullmatch(text)) is None:
         return None
+    if found[3] and found[3].isdigit():
+        message = "the position lies within a transaction, whose changes txstore 0.3.0 sent in another order"
+        raise BadRequest(f"{message}: continue after {found[1]}_{found[2]}, which repeats it", sqlstate="22023")
     try:
         key = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{found[4]}=="), type=list) if found[4] else []
     except (ValueError, TypeError, OverflowError, RecursionError):
         raise invalid_position() from None
     if not all(type(each) in (str, bytes, float) or (type(each) is int and each < 1 << 63) for each in key):
         raise invalid_position()
-    return FeedPosition(int(found[1]), int(found[2]), int(found[3] or 0), key)
+    return FeedPosition(int(found[1]), int(found[2]), found[3] or "", key)
 
 
 def after_empty(page: msgspec.Raw) -> FeedPosition | None:
@@ -83,8 +88,9 @@ class FeedStream(NamedTuple):
         """Returns the timestamp of the snapshot that reads it."""
         return self.after if self.part == schema.LAST_ROWS else self.until
 
-    def first_shard(self, shards: int) -> int:
-        return shards + 1 if self.part == schema.UPSERTS else 1
+    @property
+    def phase(self) -> str:
+        return UPSERT_PHASE if self.part == schema.UPSERTS else FIRST_PHASE
 
 
 class Lineage:
@@ -133,7 +139,7 @@ class Lineage:
             values = [each if isinstance(each, str) else entry.columns[each].sql for each in positions]
             key = self._primary_keys.get((entry.name, lifetime.end), ())
             identity = [positions.index(at) for at in key] if all(at in positions for at in key) else []
-            done = position.ts + int(position.shard > 0 and entry.id < position.table)
+            done = position.ts + int(position.phase != "" and entry.id < position.table)
             for part, after, until in parts:
                 if max(after, done) < until <= ts:
                     found.append(FeedStream(entry, part, after, until, columns_of(shown), values, identity))
@@ -150,44 +156,48 @@ def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) ->
     return schema.literal(copy.columns[position].missing_value)
 
 
-def parts_for(
-    stream: FeedStream, position: FeedPosition, shards: list[str], limit: int
-) -> dict[str, list[schema.Fragment]]:
-    """Each fragment names a lock on the whole table, so that its snapshot waits for the commits in flight."""
-    table, reached = stream.table, (position.table, position.shard)
+def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_bytes: int) -> schema.Fragment:
+    """It names a lock on the whole table, so that its snapshot waits for the commits in flight."""
+    table = stream.table
+    source, reached = (table.id, stream.phase), (position.table, position.phase)
+    ts = max(stream.after, position.ts + int(position.phase != "" and source < reached))
+    key = position.key if source == reached and ts == position.ts else []
     keys = [table.columns[at].sql for at in table.primary_key]
-    entries, locks, parts = [(table.id, table.version)], [Lock(table.id, b"", "S")], {}
-    for shard, name in enumerate(shards):
-        source = (table.id, stream.first_shard(len(shards)) + shard)
-        ts = max(stream.after, position.ts + int(position.shard > 0 and source < reached))
-        key = position.key if source == reached and ts == position.ts else []
-        since = schema.FeedScan(
-            ts, key, table.physical, keys, stream.values, limit, PAGE_BYTES // len(shards), stream.part, stream.identity
-        )
-        parts[name] = [schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)]
-    return parts
+    since = schema.FeedScan(
+        ts, key, table.physical, keys, stream.values, limit, max_bytes, stream.part, stream.identity
+    )
+    entries, locks = [(table.id, table.version)], [Lock(table.id, b"", "S")]
+    return schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)
 
 
 def columns_of(table: TableDef) -> list[Column]:
     return [Column(table.columns[at].name, table.columns[at].type) for at in table.visible]
 
 
-class ShardChanges(msgspec.Struct, array_like=True):
-    """Holds what one shard has of one stream. `table` and `shard` are as in `FeedPosition`."""
+class StreamChanges(msgspec.Struct, array_like=True):
+    """Holds what each shard has of one stream. `table` and `phase` are as in `FeedPosition`."""
 
     table: int
-    shard: int
+    phase: str
     identity: list[int]
-    rows: msgspec.Raw
+    rows: list[msgspec.Raw]
 
 
 class _RawChange(NamedTuple):
-    source: int  # the number of its answer
+    source: int  # the number of its stream
     commit_ts: int
     key: list[Value]
     before: list[Value] | None
     after: list[Value] | None
     size: int
+
+
+_Order = tuple[int, int, list[tuple[bool, Any]]]
+
+
+def _order(change: _RawChange) -> _Order:
+    """Keys compare as in SQLite. Only a column of floats mixes types, because NaN is a text."""
+    return change.commit_ts, change.source, [(isinstance(each, str), each) for each in change.key]
 
 
 class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
@@ -198,14 +208,14 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
 
     table: int
     columns: list[Column]
-    responses: list[ShardChanges]
+    responses: list[StreamChanges]
     ts: int
     limit: int
     unread: FeedPosition | None = None
 
     @property
     def size(self) -> int:
-        return sum([memoryview(each.rows).nbytes for each in self.responses])
+        return sum([memoryview(rows).nbytes for each in self.responses for rows in each.rows])
 
     def run(self, evaluator: object = None) -> msgspec.Raw:
         selected, next_ts = self._first_changes()
@@ -221,20 +231,22 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
             )
         else:
             last = self.responses[selected[-1].source]
-            end = FeedPosition(next_ts - 1, last.table, last.shard, selected[-1].key)
+            end = FeedPosition(next_ts - 1, last.table, last.phase, selected[-1].key)
         page = Changes(self.columns, self._paired(selected), end.ts, end.text, next_ts > 0)
         return msgspec.Raw(msgspec.msgpack.encode(page))
 
     def _first_changes(self) -> tuple[list[_RawChange], int]:
         """Returns the changes that certainly come next, and the commit timestamp of the one after them, or 0."""
         found = list[_RawChange]()
-        frontier = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.responses))
+        frontier: _Order = ((self.ts if self.unread is None else self.unread.ts) + 1, len(self.responses), [])
         for source, response in enumerate(self.responses):
-            ((changes, next_ts),) = _decode_rows(response.rows)[0].rows
-            found += [_RawChange(source, *each) for each in changes]
-            frontier = min(frontier, (next_ts, source)) if next_ts else frontier
-        found = [each for each in found if (each.commit_ts, each.source) <= frontier]
-        found.sort(key=lambda each: each.commit_ts)
+            for rows in response.rows:
+                ((changes, next_ts),) = _decode_rows(rows)[0].rows
+                found += [_RawChange(source, *each) for each in changes]
+                if next_ts:  # the shard's next change may be anywhere after its last one
+                    frontier = min(frontier, max(_order(found[-1]), (next_ts, source, [])))
+        found.sort(key=_order)
+        del found[bisect_right(found, frontier, key=_order) :]
         count = size = 0
         for at, each in enumerate(found):
             if count == self.limit or size >= PAGE_BYTES:

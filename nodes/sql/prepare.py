@@ -9,7 +9,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from nodes.sql.binding import Binder
-from nodes.sql.gather.pages import check_shard, invalid_cursor
+from nodes.sql.gather.pages import check_divisible, invalid_cursor
 from nodes.sql.gather.planner import uses_index
 from nodes.sql.literals import SplitText, as_parameter
 from nodes.sql.plan import BoundStatement, GatherPlan, PreparedRequest
@@ -227,7 +227,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     bound.as_text = statement.as_text
     bound.from_json = statement.from_json and not statement.as_text
     if statement.page is not None or statement.in_pages:
-        _choose_paging(statement, bound, shards)
+        _choose_paging(statement, bound)
     for name in binder.plan.changed:
         if statement.is_restore or (name.startswith(RESERVED_PREFIX) and not statement.is_internal):
             bound.reserved_table = name
@@ -239,11 +239,11 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     return bound
 
 
-def _choose_paging(statement: Statement, bound: BoundStatement, shards: ShardMap) -> None:
+def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
     """Such a SELECT has a gathered plan even if the shards could run it."""
     page, gathered = statement.page, bound.gathered
     if page is not None and page.shard:
-        check_shard(page.shard, shards, None if gathered is None else gathered.plan)
+        check_divisible(None if gathered is None else gathered.plan)
     if page is not None and gathered is not None and _is_streamed(gathered.plan, statement.may_spool):
         gathered.page, bound.fragments = page, {}
     elif page is not None and page.after:

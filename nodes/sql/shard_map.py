@@ -60,6 +60,11 @@ class ShardMap(msgspec.Struct, array_like=True, frozen=True, cache_hash=True):
             return [shard]
         return [each for child in self.children_of(shard) for each in self.live_within(child)]
 
+    def nearest_known(self, shard: int) -> int:
+        """Returns the shard itself if it is live or retired, or else its live ancestor."""
+        parent = self.parent_of(shard)
+        return shard if not parent or parent in self.retired else self.nearest_known(parent)
+
     def after_split(self, shard: int) -> ShardMap:
         """Returns the map in which this shard and its ancestors are retired. The number 0 changes nothing."""
         if not shard or shard in self.retired:

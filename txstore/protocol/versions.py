@@ -60,9 +60,11 @@ class RowVersion(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class VersionsPage(msgspec.Struct, array_like=True):
-    """`next` is empty after the last page."""
+    """`next` is empty after the last page. If the shard has split, the page is empty, and each of the `successors`
+    continues at the same cursor."""
 
     until: int
     definitions: list[DefinitionVersion] = []
     rows: list[RowVersion] = []
     next: bytes = b""
+    successors: list[str] = []

@@ -7,7 +7,9 @@ A read of the LATEST rows needs no oracle, and the later rounds of a snapshot tr
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -36,7 +38,7 @@ from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import ClosedTimestamp, ClosedTimestamps, FollowerRead, StalenessBound
 from nodes.gateway.dispatch.local_reads import LocalReads
 from nodes.sql.schema import Fragment
-from txstore.errors import BadRequest, StoreError, Unavailable
+from txstore.errors import BadRequest, NotFound, StoreError, Unavailable
 
 RESEND_TICKS = 20
 # The `mode` of a fresh read says what will follow it. After MULTI_ROUND, more rounds are likely. After LATEST, nobody
@@ -276,6 +278,19 @@ class ReadRouter:
         if error is not None:
             raise error
         return ts, rows
+
+    async def find_shard(self, name: str, deadline: int) -> int:
+        """Returns the number of a live or retired user shard that a client has named. Another node may have told it of
+        a split, so a fresh read of the shard's ancestor checks that. Raises NotFound or Unavailable."""
+        number = int(name[1:]) if re.fullmatch("s[1-9][0-9]{0,4}", name) else 0
+        while number and (ancestor := self._host.shards.nearest_known(number)) != number:
+            with suppress(StalePlan):
+                await self.read({f"s{ancestor}": []}, deadline, None, None, 0)
+                number = 0
+        if not number:
+            live = ", ".join(self._host.shards.names)
+            raise NotFound(f"there is no shard {name[:40]!r} with rows of tables: those are {live}")
+        return number
 
     def begin(
         self,

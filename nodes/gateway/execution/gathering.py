@@ -654,7 +654,7 @@ class PageExecutor(GatherExecutor):
         return await self._fitting_page(spills=False)
 
     async def _spilled(self) -> GatherResult:
-        if self._last or self._shard:
+        if self._last or self._shards:
             return await self._fitting_page(spills=True)
         return await SpillingExecutor(self).run_spilled({})  # the whole result, or each page might spill a table
 
@@ -665,7 +665,8 @@ class PageExecutor(GatherExecutor):
         self._stream, self._table = stream, self._plan.tables[self._plan.scans[stream.scan].table].table
         self._last: list[Any] = []
         self._rows = min(max(page.rows, 1), MAX_PAGE_ROWS)
-        self._shard, self._may_use_index = page.shard, True
+        named = self._context.shards.live_within(int(page.shard[1:])) if page.shard else []
+        self._shards, self._may_use_index = [f"s{each}" for each in named], True
         if page.after:
             cursor = read_cursor(page.after, self._table, stream.order)
             self._last, self._rows = cursor.last, min(self._rows, 2 * cursor.rows)
@@ -690,7 +691,7 @@ class PageExecutor(GatherExecutor):
             parts = await self._reads.compute(RereadRows(self._context, self._table, [packed]))
             (scans[stream.scan],) = await self._reads.fetch([ReadPlan(self._context, self._table, parts, "by key")])
         cursor = PageCursor(self._table.id, stream.order, last, self._rows, self._gathered.values[-1])
-        end = END_OF_SHARD if self._shard else b""
+        end = END_OF_SHARD if self._shards else b""
         empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else end)
         if spills:
             return await SpillingExecutor(self).run_spilled(scans, msgspec.msgpack.encode(empty))
@@ -702,14 +703,14 @@ class PageExecutor(GatherExecutor):
 
     @property
     def _rows_per_shard(self) -> int:
-        return self._rows if self._shard else max(1, self._rows // len(self._context.shards.live))
+        return max(1, self._rows // len(self._shards or self._context.shards.live))
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
         locate = super()._locate(at, found)
         if at == self._stream.scan:
             locate.order, locate.limit, locate.last = self._stream.order, self._rows_per_shard, self._last
             locate.stored = locate.stored if self._may_use_index else IndexedTable(self._table)
-            locate.shard = self._shard
+            locate.shards = self._shards
             if self._is_smallest:  # later scans need the columns by which they are joined
                 sources = [each.source for scan in self._plan.scans for each in scan.equal if each.source]
                 locate.projection = (

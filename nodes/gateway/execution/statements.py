@@ -26,6 +26,7 @@ from nodes.gateway.base.statistics import StatementStatistics
 from nodes.gateway.base.tasks import Deadlines, Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.attempts import AttemptRegistry
+from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
@@ -61,7 +62,13 @@ class StatementProcessor:
     """Deadlines are ticks. The coroutines raise the StoreError that the client should get."""
 
     def __init__(
-        self, host: GatewayHost, catalog: Catalog, rpc: RpcClient, attempts: AttemptRegistry, deadlines: Deadlines
+        self,
+        host: GatewayHost,
+        catalog: Catalog,
+        rpc: RpcClient,
+        reads: ReadRouter,
+        attempts: AttemptRegistry,
+        deadlines: Deadlines,
     ) -> None:
         self.plans = PlanCache()
         self.statistics = StatementStatistics(host.node, host.boot, catalog.table_of)
@@ -69,6 +76,7 @@ class StatementProcessor:
         self._host = host
         self._catalog = catalog
         self._rpc = rpc
+        self._reads = reads
         self._attempts = attempts
         self._deadlines = deadlines
         self._seeds = 0
@@ -88,6 +96,9 @@ class StatementProcessor:
         is_current = level == GRANTED  # no shard would notice that a membership or a past read's privilege is revoked
         if is_current:
             await self._refresh_roles(statements, user, deadline)
+        for statement in statements:
+            if statement.page is not None and statement.page.shard:
+                await self._reads.find_shard(statement.page.shard, deadline)
         if any(each.appends_timestamp for each in statements):
             await self._attempts.fetch_timestamp(deadline)
             statements = [_with_time(each, self._attempts.newest_ts) for each in statements]

@@ -19,9 +19,8 @@ from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import sort_key
 from nodes.sql.plan import GatherPlan, SortKey
 from nodes.sql.schema import BOOLEAN, BYTEA, CATALOG_TABLE, ColumnDef, TableDef
-from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import doubles, types
-from txstore.errors import BadRequest, NotFound, NotSupported
+from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import SPOOLED, Value
 
 
@@ -60,10 +59,8 @@ def spool_lost(reason: str) -> BadRequest:
     return BadRequest(f"the rest of this result is gone, because {reason}: read it again", sqlstate="24000")
 
 
-def check_shard(shard: str, shards: ShardMap, plan: GatherPlan | None) -> None:
-    """Raises NotFound or NotSupported unless the result has a part that belongs to this shard."""
-    if shard not in shards.names:
-        raise NotFound(f"there is no shard {shard[:40]!r} with rows of tables: those are {', '.join(shards.names)}")
+def check_divisible(plan: GatherPlan | None) -> None:
+    """Raises NotSupported unless the result has a part for each shard."""
     if plan is None or plan.stream is None or plan.tables[plan.scans[plan.stream.scan].table].table.id == CATALOG_TABLE:
         message = "this query cannot be split by shard: select the rows of a table, and combine them in your program"
         raise NotSupported(message)

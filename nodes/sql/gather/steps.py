@@ -26,7 +26,7 @@ VALUE_BYTES = 20  # the size that a value counts as
 
 class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     """Returns the ReadPlan for a scan. `sources` has the table and the rows of each scan that restricts this one.
-    The next six fields are as in `RowFilter`. With a `shard`, it reads only there, and uses no index, because the
+    The next six fields are as in `RowFilter`. With `shards`, it reads only there, and uses no index, because the
     entries of an index are on other shards than their rows."""
 
     result_type: ClassVar[Any] = ReadPlan
@@ -43,7 +43,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
     after: dict[str, list[Any]] | None = None
     last: list[Any] | None = None
     projection: tuple[int, ...] = ()
-    shard: str = ""
+    shards: list[str] = []
 
     @property
     def size(self) -> int:
@@ -63,10 +63,10 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
             equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_full_order, self.after
         )
         row_filter.last, row_filter.projection = self.last, self.projection
-        if not self.shard:
+        if not self.shards:
             return reads.find(self.context, self.stored, row_filter)
         read_plan = reads.find(self.context, IndexedTable(self.stored.table), row_filter)
-        read_plan.parts = {shard: fragments for shard, fragments in read_plan.parts.items() if shard == self.shard}
+        read_plan.parts = {shard: fragments for shard, fragments in read_plan.parts.items() if shard in self.shards}
         return read_plan
 
     def _values(self, equal: EqualityFilter) -> Sequence[Value] | None:

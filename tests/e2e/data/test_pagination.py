@@ -119,7 +119,7 @@ def test_a_read_of_one_shard_is_refused_unless_it_gives_only_that_part(client: C
         with pytest.raises(NotSupported, match="cannot be split by shard"):
             client.page(whole, shard="s1")
     for shard in ("s0", "s7", "s01", "c1"):
-        with pytest.raises(NotFound, match="s1 to s6"):
+        with pytest.raises(NotFound, match="s1, s2, s3, s4, s5, s6"):
             client.page(sql, shard=shard)
     cursor = client.page(sql, page_rows=1, shard="s1").next
     for other in ("s2", ""):

@@ -32,7 +32,7 @@ from txstore.server.backups.archive import (
     ranges_of,
     time_text,
 )
-from txstore.server.backups.jobs import TIMEOUT_S, ParallelJobs
+from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.transactions import IdFinder
 
 INTERVAL_S, CAMPAIGN_S, TTL_S, STALL_S = 2.0, 1.0, 4.0, 25.0
@@ -51,7 +51,7 @@ class LogWriter:
         self._cluster = cluster
         self._timeline = timeline
         self._host = host
-        self._ids = IdFinder([each["group"] for each in cluster().status(timeout=TIMEOUT_S)["groups"]])
+        self._ids = IdFinder()
         self._catalog: dict[int, DefinitionVersion] | None = None  # as of the end of `idle`
         head = self._read_head()
         self.idle = head.idle

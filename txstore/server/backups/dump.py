@@ -56,6 +56,8 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
 def pages(cluster: Cluster, scan: VersionScan) -> Iterator[VersionsPage]:
     while True:
         yield (page := _page(cluster, scan))
+        for shard in page.successors:
+            yield from pages(cluster, replace(scan, shard=shard, until=page.until))
         if not page.next:
             return
         scan = replace(scan, until=page.until, cursor=page.next)

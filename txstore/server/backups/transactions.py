@@ -11,13 +11,15 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from txstore.client import Cluster
-from txstore.errors import StoreError
+from txstore.errors import NotFound, StoreError
 from txstore.protocol import ids
 from txstore.protocol.namespaces import local_name
+from txstore.protocol.requests import CommitsPage
 from txstore.server.backups import schema
 from txstore.server.backups.archive import Inventory, Segment, Span
 
 SEARCH_S = 1.0  # for each segment, because its rows must not wait for long
+LISTING_S = 10.0
 MAX_SEARCHES = 100
 
 
@@ -36,7 +38,10 @@ class _Search:
     def step(self, cluster: Cluster) -> dict[int, str]:
         group, cursor = self._cursors[0]
         self._cursors.rotate(-1)
-        page = cluster.commits(group, *self._bounds, cursor, 2 * SEARCH_S)
+        try:
+            page = cluster.commits(group, *self._bounds, cursor, 2 * SEARCH_S)
+        except NotFound:  # it has split, and was deleted when its outcomes had expired
+            page = CommitsPage({}, "", 0)
         self._cursors.pop()
         if page.next:
             self._cursors.append((group, page.next))
@@ -48,13 +53,14 @@ class _Search:
 class IdFinder:
     """Asks the commit groups for ids. A search that takes too long goes on in the next calls."""
 
-    def __init__(self, groups: list[str]) -> None:
-        self._groups = groups
+    def __init__(self) -> None:
+        self._shards: list[str] = []
+        self._groups: list[str] = []
         self._searches = deque[_Search](maxlen=MAX_SEARCHES)
 
     def find(self, cluster: Cluster, timestamps: set[int]) -> dict[int, str]:
-        if timestamps:
-            self._searches.append(_Search(self._groups, timestamps))
+        if timestamps and (groups := self._commit_groups(cluster)):
+            self._searches.append(_Search(groups, timestamps))
         found, deadline = dict[int, str](), time.monotonic() + SEARCH_S
         with suppress(StoreError):
             while self._searches and time.monotonic() < deadline:
@@ -62,6 +68,14 @@ class IdFinder:
                 if self._searches[-1].is_done:
                     self._searches.pop()
         return found
+
+    def _commit_groups(self, cluster: Cluster) -> list[str]:
+        """Includes the retired shards. Only a split adds groups, so the costly status is read only after one."""
+        with suppress(StoreError):  # the segment must not wait for its ids
+            if (shards := [each.name for each in cluster.shards(LISTING_S)]) != self._shards:
+                listed = [each["group"] for each in cluster.status(timeout=LISTING_S)["groups"]]
+                self._shards, self._groups = shards, sorted({*listed, *shards})
+        return self._groups
 
 
 def archived_commit_ts(inventory: Inventory, id: str) -> int:

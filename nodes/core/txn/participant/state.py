@@ -68,6 +68,8 @@ class ShardState:
         self.applied, self.epoch, self.watermarks = engine.applied, engine.epoch, engine.watermarks
         self.watches = Watches(self.watermarks.largest_ts)
         self.split: Split | None = None if engine.configuration is None else engine.configuration.members.split
+        if self.split is not None:
+            self.watches.on_split()
         self.on_flush: Callable[[Flush], None] | None = None
         self._needs_gc = True
         self._write_buffer = WriteBuffer()
@@ -109,6 +111,8 @@ class ShardState:
         if split is not None and (self.prepared or self.spilled or self.largest_ts > split.ts):
             raise ReplicaStopped(f"{self.group}: it has split before all its transactions had ended")
         self.split = split
+        if split is not None:
+            self.watches.on_split()
 
     def flush(self) -> None:
         """Writes all applied entries to the store in one local transaction."""

@@ -33,6 +33,12 @@ class Watches:
         if table in self._waiting:
             self.due.extend(self._waiting.pop(table))
 
+    def on_split(self) -> None:
+        """Answers all watches from now on. Their gateways then read, and so learn of the children."""
+        self._low_water_ts = 1 << 63
+        while self._waiting:
+            self.due.extend(self._waiting.popitem()[1])
+
     def tick(self, now: int) -> None:
         if now % WATCH_TTL_TICKS:
             return
