@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from nodes.core import bootstrap, consistency_check, snapshot_transfer
+from nodes.core.balancer.messages import NodeReport
 from nodes.core.membership import ClusterMembership, Members, MembershipCommand, ReplicaRemoved
 from nodes.core.paxos import messages as paxos
 from nodes.core.raft import messages as raft
@@ -21,6 +22,7 @@ from txstore.protocol.capabilities import Capabilities, fields_of
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_NODE_BYTES
 from txstore.protocol.messages import FromClient, ToClient, TxnRequest, WorkloadRequest, WorkloadResponse
+from txstore.protocol.placement import BalancerOrder, PlacementView
 from txstore.protocol.requests import CommitsPage, DecisionInfo, PageRequest, Reply, Result, TraceStep, TxnSummary
 from txstore.protocol.samples import Sample
 from txstore.protocol.workload import TxnSearch
@@ -185,20 +187,19 @@ class MoveLeaderResponse(msgspec.Struct, array_like=True, tag=75):
 
 
 class MembersAnnouncement(msgspec.Struct, array_like=True, tag=76):
-    """A group's leader announces to every node the members chosen at `slot`. It knows the membership up to
-    `membership_slot` of `s0`, and is the node `leader` in `epoch`. Other nodes pass the message on."""
+    """A group's leader announces to every node the members chosen at `slot`. It is the node `leader` in `epoch`.
+    Other nodes pass the message on."""
 
     slot: int
     members: Members
-    membership_slot: int = 0
     epoch: int = 0
     leader: int = 0
     applied_slot: int = 0  # an entry of `epoch` at which these were still the members
 
     @property
-    def version(self) -> tuple[int, int, int]:
+    def version(self) -> tuple[int, int]:
         """Orders the announcements of one group."""
-        return self.slot, self.epoch, self.membership_slot
+        return self.slot, self.epoch
 
 
 class AnnouncementsRequest(msgspec.Struct, array_like=True, tag=270):
@@ -213,11 +214,11 @@ class ReannounceRequest(msgspec.Struct, array_like=True, tag=260):
 
 
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
-    """A gateway repeats an admin command to the leader of `s0` until it is answered."""
+    """A gateway repeats an admin command to the leader of `s0` until it is answered. None only asks for the view."""
 
     request_id: int
     gateway: int
-    command: MembershipCommand
+    command: MembershipCommand | BalancerOrder | None
 
 
 class AdminResponse(msgspec.Struct, array_like=True, tag=78):
@@ -229,6 +230,7 @@ class AdminResponse(msgspec.Struct, array_like=True, tag=78):
     is_leader: bool = False
     membership: ClusterMembership = ClusterMembership()
     error: ErrorInfo | None = None
+    view: PlacementView | None = None  # a MembershipCommand gets none
 
 
 class ForwardRequest(msgspec.Struct, array_like=True, tag=79):
@@ -313,6 +315,7 @@ NodeMessage = (
     | snapshot_transfer.Message
     | consistency_check.Message
     | bootstrap.Message
+    | NodeReport
     | AnnouncementsRequest
     | NodeRpc
 )

@@ -122,6 +122,9 @@ class Store(Protocol):
     def configuration(self) -> Configuration | None:
         """Returns the group's members as of the last commit, or None if they have not changed since the bootstrap."""
 
+    def used_bytes(self) -> int:
+        """Returns the size of the pages in use. This may raise ReplicaStopped or StoreBlocked."""
+
     def check_applied(self) -> None:
         """Raises ReplicaStopped unless the file is at the applied slot. A commit checks that too. This may also
         raise StoreBlocked."""

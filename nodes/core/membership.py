@@ -1,8 +1,8 @@
 """A group changes its members one voter at a time, through entries in its own log (Ongaro's dissertation, chapter 4).
 
 A node joins as a learner and becomes a voter once it has caught up. Then the leaving node is removed. The operator's
-commands are kept in the cluster membership, which is part of the members of `s0` and reaches every node. Each group's
-current leader derives its `next_step` from the cluster membership, so a change survives any number of failovers.
+commands and the balancer's moves are kept in the cluster membership, which is part of the members of `s0` and reaches
+every node. Each group's current leader derives its `next_step` from it, so a change survives any number of failovers.
 
 *Invariants*: consecutive sets of voters differ by at most one node, so their majorities overlap. A former member may
 return to a group, because its node keeps its promises (`ReplicatedLog.tombstone`). Node numbers are never reused.
@@ -11,7 +11,7 @@ return to a group, because its node keeps its promises (`ReplicatedLog.tombstone
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol.ids import MAX_NODE, node_name
+from txstore.protocol.placement import BalancerSettings
 
 CONFIG_CHANGE_PREFIX = b"\xc1"  # starts an entry that changes the members; MessagePack never starts with this byte
 
@@ -32,15 +33,38 @@ class NodeDescriptor(msgspec.Struct, array_like=True, frozen=True):
     port: int
 
 
+class Move(msgspec.Struct, array_like=True, frozen=True):
+    """Tells a group to get these `voters`, or to split. If it `hands_over`, the first voter also becomes the leader.
+    `is_retired` says whether the group had split when this was planned. The other fields are as in MoveInfo."""
+
+    kind: str
+    group: str
+    voters: tuple[int, ...]
+    reason: str
+    source: int = 0
+    target: int = 0
+    hands_over: bool = False
+    is_retired: bool = False
+    id: int = 0
+    begun_ms: int = 0
+    ended_ms: int = 0
+    cancel_reason: str = ""
+
+
 class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
     """Lists the changes to the cluster's nodes since the bootstrap. `leaving` maps a node to its successor (0: any node
     with room). `removed` holds the numbers of all removed nodes, including initial nodes. `deleted` maps each
-    retired shard that no longer has replicas to the timestamp of its split."""
+    retired shard that no longer has replicas to the timestamp of its split. The rest is the balancer's state."""
 
     joined: tuple[NodeDescriptor, ...] = ()
     leaving: dict[int, int] = {}
     removed: tuple[int, ...] = ()
     deleted: dict[int, int] = {}
+    settings: BalancerSettings = BalancerSettings()
+    dead: tuple[int, ...] = ()
+    moves: tuple[Move, ...] = ()
+    ended_moves: tuple[Move, ...] = ()
+    last_move_id: int = 0
 
 
 class Split(msgspec.Struct, array_like=True, frozen=True):
@@ -144,64 +168,25 @@ def check_change(old: Members, new: Members, leader: int) -> None:
         raise ChangeRefused(f"a removed node must be listed as a former member: {sorted(removed)}")
 
 
-def next_step(
-    members: Members,
-    leaving: Mapping[int, int],
-    max_voters: int,
-    choose: Callable[[], int],
-    is_caught_up: Callable[[int], bool],
-) -> Members | None:
-    """Returns the members that a group's leader should propose next, or None if there is nothing to do now.
-
-    The steps remove all `leaving` nodes and fill the group up to `max_voters`. `choose`
-    returns a node that could take a new replica, or 0. `is_caught_up` says whether a learner has caught up. If all
-    voters are leaving, a new one is added first, so that the leader can hand over to it.
-    """
-    outgoing = next((node for node in members.voters if node in leaving), 0)
-    staying = [node for node in members.voters if node not in leaving]
-    if outgoing and staying and len(members.voters) > max_voters:
-        return without(members, outgoing)
-    vacancies = max_voters - len(staying)
-    successor = _successor(members, leaving, outgoing, choose) if vacancies > 0 else 0
-    others = [node for node in members.learners if node != successor]
-    unwanted = [node for node in others if node in leaving] or others[max(0, vacancies - 1) :]
-    if unwanted:  # a learner stays as long as there is a place for it
+def next_step(members: Members, goal: tuple[int, ...], ready: Collection[int], keeps_learners: bool) -> Members | None:
+    """Returns the members that a leader should propose next to get the voters `goal`, or None if it must wait or has
+    them. The `ready` members have a store and have caught up. Without a majority of them, a change of the voters could
+    be neither finished nor undone. `s0` `keeps_learners`, and a voter that it gives up becomes one."""
+    unwanted = [node for node in members.learners if node not in goal and not keeps_learners]
+    incoming = [node for node in goal if node not in members.voters]
+    outgoing = [node for node in members.voters if node not in goal]
+    if unwanted:
         return without(members, unwanted[0])
-    if not successor:
-        return without(members, outgoing) if outgoing and len(members.voters) > 1 else None
-    if successor not in members.learners:
-        return with_learner(members, successor)
-    return promoted(members, successor, outgoing) if is_caught_up(successor) else None
-
-
-def next_membership_step(
-    members: Members, max_voters: int, is_caught_up: Callable[[int], bool], is_drained: Callable[[int], bool]
-) -> Members | None:
-    """Works like `next_step` for `s0`, where every node is a voter or a learner. A node leaves `s0`, and with it the
-    cluster, only when it `is_drained` of all other groups."""
-    leaving = members.membership.leaving
-    for node in leaving:
-        is_spare = node not in members.voters or len(members.voters) > max_voters
-        successor = 0 if is_spare else _successor(members, leaving, node, lambda: 0)
-        if successor and is_caught_up(successor):
-            return promoted(members, successor, node)
-        if not successor and len(members.all) > 1 and is_drained(node):
-            return _remove_from_cluster(without(members, node), node)
-    caught_up = (node for node in members.learners if node not in leaving and is_caught_up(node))
-    learner = next(caught_up, 0) if len(members.voters) < max_voters else 0
-    return promoted(members, learner) if learner else None
-
-
-def _successor(members: Members, leaving: Mapping[int, int], outgoing: int, choose: Callable[[], int]) -> int:
-    """Returns the node that replaces `outgoing` (or fills a vacancy, if `outgoing` is 0), or 0 if there is none.
-
-    Prefers the operator's choice unless it is ineligible, and then an existing learner.
-    """
-    wanted = leaving.get(outgoing, 0)
-    if wanted and wanted not in leaving and wanted not in members.voters:
-        return wanted
-    learners = [node for node in members.learners if node not in leaving]
-    return learners[0] if learners else choose()
+    if incoming and incoming[0] not in members.learners:
+        return with_learner(members, incoming[0])
+    if incoming:
+        step = promoted(members, incoming[0]) if incoming[0] in ready else members
+    elif outgoing:
+        step = with_learner(members, outgoing[0]) if keeps_learners else without(members, outgoing[0])
+        step = replace(step, voters=(*goal, *outgoing[1:]))
+    else:
+        step = replace(members, voters=goal)
+    return step if step != members and len(set(step.voters).intersection(ready)) >= step.quorum else None
 
 
 def promoted(members: Members, successor: int, outgoing: int = 0) -> Members:
@@ -223,19 +208,20 @@ def without(members: Members, outgoing: int) -> Members:
     return replace(members, voters=voters, learners=learners, former=(*members.former, outgoing))
 
 
-def _remove_from_cluster(members: Members, node: int) -> Members:
+def remove_from_cluster(members: Members, node: int) -> Members:
+    """Returns the members of `s0` without a node that has left all other groups."""
     membership = members.membership
     joined = tuple(descriptor for descriptor in membership.joined if descriptor.node != node)
     leaving = {each: successor * (successor != node) for each, successor in membership.leaving.items() if each != node}
     remaining = replace(membership, joined=joined, leaving=leaving, removed=(*membership.removed, node))
-    return replace(members, membership=remaining)
+    return replace(without(members, node), membership=remaining)
 
 
 ADD, REMOVE, REPLACE = "add", "remove", "replace"
 ACTIONS = (ADD, REMOVE, REPLACE)
 
 
-class MembershipCommand(msgspec.Struct, array_like=True, frozen=True):
+class MembershipCommand(msgspec.Struct, array_like=True, frozen=True, tag="nodes"):
     """ADD uses `descriptor`, and REPLACE uses `successor`. `allow_fewer` allows leaving fewer nodes than a group has
     replicas."""
 

@@ -21,6 +21,7 @@ class DiskMonitor:
     def __init__(self, driver: LocalNode) -> None:
         self.write_error = ""
         self.refusal: ErrorInfo | None = None
+        self.low_bytes = 0  # the node refuses writes with less free space than this
         self._driver = driver
         self._since = 0
 

@@ -21,6 +21,8 @@ from typing import Any, NamedTuple, cast
 import msgspec
 
 from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD, Constants
+from nodes.core.balancer.load import REQUESTS, LoadMeter
+from nodes.core.balancer.messages import NodeReport
 from nodes.core.bootstrap import ClusterIdentity
 from nodes.core.engine import CHILD_BASE_SLOT, DecisionStore, Engine, NewStore, Store, StoreBlocked, StoreManager
 from nodes.core.entry import Entry
@@ -78,15 +80,18 @@ from nodes.recorders.activity import (
 from nodes.recorders.lock_waits import LockWaits
 from nodes.recorders.trace import TraceRecorder
 from nodes.replicas import tombstones
+from nodes.replicas.balancer import Balancer
 from nodes.replicas.clock import SlewingClock
 from nodes.replicas.compaction import Compaction
 from nodes.replicas.consistency_check import ConsistencyChecker
 from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.gossip import Gossip
 from nodes.replicas.loader import ReplicaLoader
+from nodes.replicas.mover import Mover
 from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.recovery_points import RecoveryPoints
+from nodes.replicas.reporter import Reporter
 from nodes.replicas.router import Router, initial_placement
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
 from nodes.replicas.splitter import Splitter
@@ -141,6 +146,7 @@ class Group:
         self.splitter = Splitter(self)
         self.consistency = ConsistencyChecker(self)
         self.lock_waits = LockWaits(self, driver.counts.lock_waits, driver.env.monotonic_ms)
+        self.load = LoadMeter()
         self.elections_won = 0
         self._started_at = driver.now
         self.node = driver.node
@@ -260,6 +266,8 @@ class Group:
     def receive(self, sender: int, message: Any) -> None:
         """Handles every message that is not for the log."""
         kind = type(message)
+        if kind in REQUESTS:
+            self.load.count(message)
         if kind in SNAPSHOT_MESSAGES:
             self.transfer.receive(sender, message)
         elif kind in CONSISTENCY_MESSAGES:
@@ -271,7 +279,9 @@ class Group:
         elif kind is ReannounceRequest:
             self.driver.placement.announce_again(self)
         elif kind is AdminRequest:
-            self.driver.placement.on_admin_request(self, message)
+            self.driver.balancer.on_admin_request(self, message)
+        elif kind is NodeReport:
+            self.driver.balancer.on_report(sender, message)
         else:
             self.machine.receive(sender, message)
 
@@ -444,6 +454,8 @@ class Group:
         if self.stopped:
             return
         self.stop(str(error))
+        self.driver.log.critical("replica of %s stopped: %s", self.group, error)
+        self.driver.events.record(REPLICA_STOPPED, self.node, self.group, str(error))
         if isinstance(error, StoreDamaged):
             self.driver.loader.rebuild(self)
 
@@ -458,10 +470,7 @@ class Group:
         if self.served_epoch:
             self._stop_serving()
         self.splitter.close()
-        driver = self.driver
-        driver.router.remove_local(self.group)
-        driver.log.critical("replica of %s stopped: %s", self.group, reason)
-        driver.events.record(REPLICA_STOPPED, self.node, self.group, reason)
+        self.driver.router.remove_local(self.group)
 
     def apply_effects(self, effects: LogEffects) -> None:
         """Applies the delivered entries, and only then confirms the reads, which may depend on them."""
@@ -590,6 +599,9 @@ class Driver:
         self.events = EventLog(node, boot, env.monotonic_ms)
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self)
+        self.reporter = Reporter(self, self.placement, self.disk, boot)
+        self.balancer = Balancer(self, self.placement)
+        self.mover = Mover(self, self.placement)
         self.groups: dict[int, Group] = {}
         self.dirty: dict[Group, None] = {}  # the groups that may need a drain, in order
         self._outgoing: dict[int, list[tuple[int, Any]]] = {}
@@ -787,6 +799,9 @@ class Driver:
         self.gossip.tick()
         self.gateway.tick()
         self.placement.tick()
+        self.mover.tick()
+        self.reporter.tick()
+        self.balancer.tick()
         self.recovery_points.tick()
         self.compaction.tick()
         self.loader.tick()

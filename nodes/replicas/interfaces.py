@@ -10,6 +10,7 @@ from logging import Logger
 from typing import Any, Protocol
 
 from nodes.constants import Constants
+from nodes.core.balancer.load import LoadMeter
 from nodes.core.engine import NewStore, Store, StoreManager
 from nodes.core.host import Host, StateMachine
 from nodes.core.locality import Locality
@@ -29,6 +30,11 @@ class SnapshotTransfers(Protocol):
     def close(self) -> None: ...
 
 
+class Splitting(Protocol):
+    @property
+    def phase(self) -> str: ...
+
+
 class Journaled(Protocol):
     def records(self) -> list[bytes]: ...
 
@@ -44,6 +50,7 @@ class Replica(Host, Protocol):
     store: Store
     machine: StateMachine
     configuration: Configuration
+    load: LoadMeter
     stopped: str
     served_epoch: int
     applied_slot: int
@@ -56,6 +63,8 @@ class Replica(Host, Protocol):
     def driver(self) -> LocalNode: ...
     @property
     def transfer(self) -> SnapshotTransfers: ...
+    @property
+    def splitter(self) -> Splitting: ...
     @property
     def delivered_slot(self) -> int: ...
     @property

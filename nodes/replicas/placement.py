@@ -1,8 +1,7 @@
 """Tracks the members of all groups, and starts and removes this node's replicas (docs/architecture/10-members.md).
 
 Each leader announces its group's members to all nodes, when it is new or a change is settled. A new member then
-starts a replica, a former member deletes its own, and every node updates its routing. Each leader also moves its group
-step by step towards the goals in the membership of `s0` (nodes/core/membership.py).
+starts a replica, a former member deletes its own, and every node updates its routing. mover.py changes the members.
 
 *Invariants*: a replica is started or deleted only after the journal has recorded that. It starts with an empty store.
 A deleted replica leaves a tombstone, from which the next one starts (decision 026).
@@ -20,7 +19,6 @@ from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.engine import CHILD_BASE_SLOT, Store
-from nodes.core.host import GATEWAY
 from nodes.core.membership import (
     ChangeRefused,
     ClusterMembership,
@@ -28,30 +26,22 @@ from nodes.core.membership import (
     Members,
     ReplicaAdded,
     ReplicaRemoved,
-    apply_command,
     initial_configuration,
     newer,
-    next_membership_step,
-    next_step,
 )
 from nodes.core.replicated_log import LogPosition, NotLeader
 from nodes.messages import (
-    AdminRequest,
-    AdminResponse,
     LogReset,
     MembersAnnouncement,
     ReannounceRequest,
     encode_record,
 )
 from nodes.replicas.interfaces import LocalNode, Replica
-from nodes.replicas.router import initial_configurations, initial_placement
-from txstore.errors import StoreError
+from nodes.replicas.router import initial_configurations
 from txstore.protocol import ids
 
 ANNOUNCE_TICKS = 100
 INTRODUCE_TICKS = 20
-HAND_OVER_TICKS = 40
-STEP_TICKS = 10
 NO_MEMBERS = initial_configuration()
 _CHANGES = (ReplicaAdded, ReplicaRemoved)
 NEVER_AGAIN = 1 << 62  # exceeds every slot, so no late announcement starts the replica again
@@ -59,7 +49,7 @@ LEFT = "this node has left the group"
 
 
 class Placement:
-    """`initial_members` maps each group to its nodes at bootstrap."""
+    """`initial_voters` maps each group to its nodes at bootstrap."""
 
     def __init__(
         self, driver: LocalNode, initial_voters: dict[str, tuple[int, ...]], initial_nodes: Iterable[int]
@@ -68,17 +58,15 @@ class Placement:
         self.removed_at: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
         self._tombstones: dict[int, list[Any]] = {}  # what the logs of these groups have left behind
         self._dropping: set[int] = set()  # the groups whose stores are not deleted yet
-        self.initial_members = initial_voters
         self._initial_nodes = tuple(initial_nodes)
         self.initial_configs = initial_configurations(initial_voters, self._initial_nodes)
         self._configs = dict(self.initial_configs)
-        self._announced: dict[str, tuple[int, int, int]] = {}  # the version of each group's last own announcement
+        self._announced: dict[str, tuple[int, int]] = {}  # the version of each group's last own announcement
         self._announcements: dict[
             str, MembersAnnouncement
         ] = {}  # the newest announcements since startup, including our own
         self._joining: dict[int, ReplicaAdded] = {}
-        self._transferred_at: dict[int, int] = {}  # maps a group code to the tick of its last handover
-        self._handovers = 0
+        self.announced_count = 0  # it rises when this node begins to lead a group, or such a group has new members
         self._connected_slot = 0  # the network knows the nodes that joined up to this slot of `s0`, chosen or not
 
     def local_groups(self, records: Mapping[int, Iterable[Any]]) -> Iterator[str]:
@@ -141,6 +129,9 @@ class Placement:
 
     def all_members(self) -> dict[str, Members]:
         return {group: config.members for group, config in self._configs.items()}
+
+    def configurations(self) -> list[tuple[str, Configuration]]:
+        return list(self._configs.items())
 
     def announcements(self) -> dict[str, MembersAnnouncement]:
         """Returns the newest announcement of each group that still exists."""
@@ -207,7 +198,7 @@ class Placement:
 
     def _start_child(self, code: int) -> None:
         if self._is_due_child(code):
-            self._begin(code, MembersAnnouncement(*self._configs[ids.group_name(code)], self.membership_slot))
+            self._begin(code, MembersAnnouncement(*self._configs[ids.group_name(code)]))
 
     def _delete(self, code: int) -> None:
         if code in self.driver.groups:
@@ -235,11 +226,9 @@ class Placement:
         for group in list(self.driver.groups.values()):
             if not group.served_epoch or group.stopped:
                 continue
-            version = (group.configuration.slot, group.served_epoch, self.membership_slot)
-            if self._announced.get(group.group) != version and self._is_stable(group):
+            version = (group.configuration.slot, group.served_epoch)
+            if self._announced.get(group.group) != version and self.is_stable(group):
                 self._announce(group)
-            if (now + group.code) % STEP_TICKS == 0:
-                self._step(group)
 
     def _reconcile(self) -> None:
         """Acts on the announcements that came while a replica was being started or deleted."""
@@ -254,20 +243,19 @@ class Placement:
         group = self.driver.groups.get(ids.group_code(SYSTEM_SHARD))
         if group is None or group.leader or self.driver.node in self._initial_nodes:
             return
-        message = MembersAnnouncement(self.membership_slot, self.members(SYSTEM_SHARD), self.membership_slot)
+        message = MembersAnnouncement(self.membership_slot, self.members(SYSTEM_SHARD))
         for node in self.nodes():
             if node != self.driver.node:
                 self.driver.send(node, SYSTEM_SHARD, message)
 
-    def _is_stable(self, group: Replica) -> bool:
+    def is_stable(self, group: Replica) -> bool:
         return group.log.is_config_stable and group.log.configuration == group.configuration
 
     def _announce(self, group: Replica) -> None:
         """Sends the members to all nodes, including former members, which have to delete their replicas."""
-        message = MembersAnnouncement(
-            *group.configuration, self.membership_slot, group.served_epoch, group.node, group.applied_slot
-        )
+        message = MembersAnnouncement(*group.configuration, group.served_epoch, group.node, group.applied_slot)
         self._announced[group.group] = message.version
+        self.announced_count += 1
         self._remember(group.group, message)
         for node in dict.fromkeys((*self.nodes(), *group.configuration.members.former)):
             if node != self.driver.node:
@@ -338,93 +326,11 @@ class Placement:
 
     # -- changing members
 
-    def _step(self, group: Replica) -> None:
-        leaving = self.membership.leaving | dict.fromkeys(self.membership.removed, 0)
-        if self.driver.node in leaving:
-            self._transfer_leadership(group, leaving)
-        members, membership_slot = group.configuration.members, self.membership_slot
-        if members.membership_slot > membership_slot:
-            return  # an earlier leader knew a newer membership
-        max_voters = max(len(self.initial_members.get(group.group, ())), self.driver.replicas)
-        if group.group == SYSTEM_SHARD:
-            step = next_membership_step(members, max_voters, group.log.is_caught_up, self._is_drained)
-        else:
-            step = next_step(members, leaving, max_voters, lambda: self._choose(members), group.log.is_caught_up)
-        if step is not None and self.driver.node in step.voters and self._reaches_majority(group, step):
-            voters = step.voters
-            if len(members.voters) < len(voters) == self._preferred_place(group.group) and not leaving:
-                voters = (voters[-1], *voters[:-1])
-            self._change_if_stable(group, replace(step, voters=voters, membership_slot=membership_slot))
-
-    def _preferred_place(self, group: str) -> int:
-        """Returns which voter of a growing group, counted from 1, becomes its preferred leader. Otherwise the first
-        node would lead all groups."""
-        return initial_placement(self.driver.replicas, self.driver.shards.initial, self.driver.replicas).get(
-            group, (1,)
-        )[0]
-
-    def _reaches_majority(self, group: Replica, members: Members) -> bool:
-        """Without a reachable majority of the new members, a change could be neither finished nor undone."""
-        active = [node for node in members.voters if node == self.driver.node or group.log.is_active(node)]
-        return len(active) >= members.quorum
-
-    def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
-        """Carries out an admin command on the leader of `s0`. It is confirmed only once its entry is chosen."""
-        response = AdminResponse(message.request_id, group.leader)
-        if group.served_epoch:
-            response.membership = group.configuration.members.membership
-            try:
-                target = apply_command(group.configuration.members, message.command, self.nodes(), self.driver.replicas)
-            except StoreError as error:
-                response.error, target = error.info, None
-            if target is not None:
-                self._change_if_stable(group, target)
-                return  # the gateway asks again, and gets its answer then
-            response.is_leader = True
-        self.driver.send(message.gateway, GATEWAY, response)
-
-    def _change_if_stable(self, group: Replica, members: Members) -> None:
-        if group.log.configuration == group.configuration:
-            self.reconfigure(group, members)
-
     def reconfigure(self, group: Replica, members: Members) -> None:
         try:
             group.reconfigure(members)
         except (ChangeRefused, NotLeader) as error:
             self.driver.log.info("%s: the members cannot be changed now: %s", group.group, error)
-
-    def _transfer_leadership(self, group: Replica, leaving: dict[int, int]) -> None:
-        """A leaving node hands over every group that another replica can lead."""
-        if self.driver.now - self._transferred_at.get(group.code, -HAND_OVER_TICKS) < HAND_OVER_TICKS:
-            return
-        voters = group.configuration.members.voters
-        successors = [node for node in voters if node not in leaving and group.log.is_caught_up(node)]
-        if successors:
-            self._transferred_at[group.code] = self.driver.now
-            self._handovers += 1
-            group.transfer_leadership(successors[self._handovers % len(successors)])  # the last one may have failed
-
-    def _is_drained(self, node: int) -> bool:
-        """Returns whether `node` is in no group except `s0`. Only announcements since startup count, and only from
-        leaders with an up-to-date membership, because any other leader might still add the node."""
-        for name in self._configs.keys() - {SYSTEM_SHARD}:
-            message = self._announcements.get(name)
-            if message is None or message.membership_slot < self.membership_slot or node in message.members.all:
-                return False
-        return True
-
-    def _choose(self, members: Members) -> int:
-        """Returns the eligible node with the fewest replicas, or 0. Prefers reachable nodes, but waits for an
-        unreachable one rather than leaving the group with fewer replicas for good."""
-        taken = set(members.all) | set(self.membership.leaving)
-        free = [node for node in self.nodes() if node not in taken]
-        return min(free, key=lambda node: (not self._is_reachable(node), self._replicas_at(node), node), default=0)
-
-    def _is_reachable(self, node: int) -> bool:
-        return node == self.driver.node or self.driver.network.is_connected(node)
-
-    def _replicas_at(self, node: int) -> int:
-        return sum(node in config.members.all for config in self._configs.values())
 
 
 def _after(record: Any, records: Iterable[Any]) -> list[Any]:

@@ -143,6 +143,10 @@ class ClientHandler:
             gateway.rpc.transfer_leader(message.group, message.to, message.timeout_ms, callback)
         elif isinstance(message, messages.ChangeNodesRequest):
             self._on_change_nodes(gateway, connection, message)
+        elif isinstance(message, messages.PlacementRequest | messages.BalancerOrderRequest):
+            order = message.order if isinstance(message, messages.BalancerOrderRequest) else None
+            callback = self._responder(connection, message.request_id, messages.PlacementResponse)
+            gateway.rpc.placement(order, message.timeout_ms, callback)
         elif isinstance(message, messages.CommitsRequest):
             self._fan_out.list_commits(
                 message, self._responder(connection, message.request_id, messages.CommitsResponse)

@@ -362,6 +362,7 @@ class Node:
         if self.driver is not None and (self.driver.now or phase == 1):  # starts in phase with other nodes' heartbeats
             if self._ticks % DISK_TICKS == 0:
                 self.driver.disk.update(self._reserve.check() or self._journal.write_error)
+                self.driver.disk.low_bytes = self._reserve.low_bytes
             self.driver.tick()
             self._revocations.tick(self.driver.gateway)
 

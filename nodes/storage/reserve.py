@@ -29,6 +29,7 @@ class DiskReserve:
         self._directory = directory
         self._file = directory / "reserve"
         self._is_low = False
+        self.low_bytes = 0
         self.check()
 
     def check(self) -> str:
@@ -37,7 +38,7 @@ class DiskReserve:
         if disk.f_flag & os.ST_RDONLY:
             return f"the disk of {self._directory} is read-only"
         free, size = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
-        low = min(LOW_BYTES, size // LOW_DIVISOR)
+        low = self.low_bytes = min(LOW_BYTES, size // LOW_DIVISOR)
         reserve = min(RESERVE_BYTES, low // RESERVE_DIVISOR)
         is_held = self._file.exists()
         if is_held and free < reserve:

@@ -46,33 +46,6 @@ def test_a_node_named_in_the_log_stays_admitted_despite_an_older_chosen_membersh
     assert len(announced) == 3, "an unchanged membership should not be announced again"
 
 
-def test_a_node_is_not_drained_until_every_group_has_reported_with_the_current_membership() -> None:
-    """A leader with an older membership might still add the node, and its group would then lose a member."""
-    initial_voters = {SYSTEM_SHARD: (1, 2, 3), "s1": (1, 2, 3)}
-    leaving = Members((1, 2, 3), membership=ClusterMembership(leaving={3: 0}), membership_slot=20)
-    system = SimpleNamespace(log=SimpleNamespace(configuration=Configuration(20, leaving)), served_epoch=0, stopped="")
-    other = SimpleNamespace(
-        log=SimpleNamespace(configuration=initial_configuration(1, 2, 3)), served_epoch=0, stopped=""
-    )
-    driver = SimpleNamespace(
-        node=1, now=0, router=Router(initial_voters), log=logging.getLogger("test"),
-        groups={ids.group_code(SYSTEM_SHARD): system, ids.group_code("s1"): other},
-        network=SimpleNamespace(on_membership=lambda membership: None),
-    )  # fmt: skip
-    placement = Placement(driver, initial_voters, initial_voters[SYSTEM_SHARD])  # type: ignore[arg-type]
-    placement.update_members(SYSTEM_SHARD, Configuration(20, leaving))
-    assert placement.membership_slot == 20
-    assert not placement._is_drained(3)
-    without = Members((1, 2), former=(3,))
-    for slot, members, membership_slot, is_drained in (
-        (7, Members((1, 2, 3)), 20, False),
-        (8, without, 19, False),
-        (9, without, 20, True),
-    ):
-        placement.on_announcement(ids.group_code("s1"), MembersAnnouncement(slot, members, membership_slot))
-        assert placement._is_drained(3) is is_drained
-
-
 def test_a_removed_replica_leaves_despite_unchosen_members_in_its_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its log has a later configuration from a deposed leader. The replica stays only if it knows that is chosen."""
     initial_voters = {SYSTEM_SHARD: (1, 2, 3), "s1": (1, 2, 3)}

@@ -17,7 +17,7 @@ class BalancerSettings(msgspec.Struct, array_like=True, frozen=True):
     replicas: int = 0  # of each group; 0 stands for the number at the bootstrap, which a view fills in
     dead_after_s: int = 600  # the replicas of a node that is down for this long are rebuilt elsewhere; 0: never
     split_bytes: int = 1 << 30  # a larger shard is split; 0: never
-    split_load: int = 1_000  # a shard with more requests per second is hot; 0: never
+    split_load: int = 2_500  # a shard with more requests per second is hot; 0: never
     split_load_after_s: int = 60  # a shard that stays hot for this long is split, if that can help
     copy_bytes_per_s: int = 32 << 20  # a node sends copies of stores at this rate at most; 0: no limit
     max_moves: int = 4  # the balancer begins no move or split while this many are running
@@ -81,7 +81,7 @@ class Obstacle(msgspec.Struct, array_like=True, frozen=True):
 
 class PlacementView(msgspec.Struct, array_like=True, frozen=True):
     """Holds what the leader of `s0` knows. `moves` has the running ones and then the recent ones, newest first.
-    `is_settled` says that nothing is running, and that the balancer has no next move."""
+    `is_settled` says that nothing is running or due, and that no node is down or leaving, apart from dead ones."""
 
     nodes: list[NodePlacement]
     groups: list[GroupPlacement]

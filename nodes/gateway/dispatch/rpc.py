@@ -19,7 +19,7 @@ from functools import partial
 from typing import Any, ClassVar
 
 from nodes.core.host import GATEWAY
-from nodes.core.membership import ClusterMembership, MembershipCommand
+from nodes.core.membership import MembershipCommand
 from nodes.core.txn.messages import (
     CatalogVersionRequest,
     CatalogVersionResponse,
@@ -51,6 +51,7 @@ from nodes.sql.gather.pages import spool_lost
 from nodes.sql.schema import TableDef
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, NotFound, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids
+from txstore.protocol.placement import BalancerOrder, PlacementView
 from txstore.protocol.requests import (
     ABORTED,
     ACTIVE,
@@ -261,12 +262,17 @@ class TransferLeaderRpc(Rpc):
 
 
 class AdminRpc(Rpc):
-    """Asks `s0` to record an admin command, and ends with a Membership that includes it."""
+    """Asks `s0` to record an admin command, and ends with the AdminResponse that confirms it."""
 
     response_type = AdminResponse
 
     def __init__(
-        self, host: GatewayHost, request_id: int, command: MembershipCommand, deadline: int, callback: RpcCallback
+        self,
+        host: GatewayHost,
+        request_id: int,
+        command: MembershipCommand | BalancerOrder | None,
+        deadline: int,
+        callback: RpcCallback,
     ) -> None:
         super().__init__(host, "s0", AdminRequest(request_id, host.node, command), deadline, callback)
 
@@ -277,9 +283,11 @@ class AdminRpc(Rpc):
         if message.error is not None:
             self.end(None, StoreError.of(message.error))
         else:
-            self.end(message.membership, None)
+            self.end(message, None)
 
     def timeout_error(self) -> StoreError:
+        if self._message.command is None:
+            return super().timeout_error()
         message = "the leader of s0 did not confirm the order by the deadline, but may have recorded it"
         return OutcomeUnknown(f"{message}; ask again, or look at the members", retryable=True)
 
@@ -525,13 +533,20 @@ class RpcClient:
     ) -> None:
         """Records an admin command, and calls `callback` with the new membership. Replicas move in the background."""
 
-        def on_done(membership: ClusterMembership | None, error: StoreError | None) -> None:
-            if membership is None:
+        def on_done(response: AdminResponse | None, error: StoreError | None) -> None:
+            if response is None:
                 callback(error or Unavailable("the order was not given"))
             else:
-                callback(NodeRemovals(dict(membership.leaving), list(membership.removed)))
+                callback(NodeRemovals(dict(response.membership.leaving), list(response.membership.removed)))
 
         self._start(AdminRpc, (command,), self._deadline(timeout_ms), on_done)
+
+    def placement(
+        self, order: BalancerOrder | None, timeout_ms: int, callback: Callable[[PlacementView | StoreError], None]
+    ) -> None:
+        """Records the order, if there is one, and calls `callback` with the balancer's view."""
+        deadline = self._deadline(timeout_ms)
+        self._start(AdminRpc, (order,), deadline, lambda response, error: callback(error or response.view))
 
     def _start(self, kind: Callable[..., Rpc], arguments: tuple[Any, ...], deadline: int, callback: RpcCallback) -> Rpc:
         request_id = self._next_request_id()

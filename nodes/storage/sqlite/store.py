@@ -50,6 +50,7 @@ class SqliteStore:
         self.path, self._clock = path, clock
         self._main = open_file(path, clock)
         self._copies = 0
+        self._measured = (-1, 0)  # the count of changed rows when the size was last read, and that size
         self._copying = threading.Lock()
         self._applying = False
         self._failed = ""  # why the local transaction must not commit
@@ -104,6 +105,17 @@ class SqliteStore:
     @property
     def configuration(self) -> Configuration | None:
         return self._configuration
+
+    def used_bytes(self) -> int:
+        try:
+            if (changes := self._main.db.total_changes()) != self._measured[0]:
+                ((pages,),) = self._main.execute("PRAGMA main.page_count")
+                ((free,),) = self._main.execute("PRAGMA main.freelist_count")
+                ((size,),) = self._main.execute("PRAGMA main.page_size")
+                self._measured = (changes, (pages - free) * size)
+        except STORAGE_ERRORS as error:
+            raise storage_error(error, self.path) from error
+        return self._measured[1]
 
     def check_applied(self) -> None:
         try:

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from nodes.constants import ORACLE_GROUP
 from nodes.core.oracle import MIN_RESERVATION_MS, at_ms
 from nodes.core.txn.coordinator.state_machine import RESERVATION_MS
-from nodes.replicas.driver import ORACLE_GROUP
 from tests.sim.checks.reference_model import require
 
 if TYPE_CHECKING:

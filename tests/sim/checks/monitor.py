@@ -9,13 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from nodes.constants import ORACLE_GROUP
 from nodes.core.entry import Entry
 from nodes.core.membership import CONFIG_CHANGE_PREFIX
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry, is_spill
 from nodes.gateway.gateway import Gateway
 from nodes.recorders.trace import AttemptRecord
-from nodes.replicas.driver import ORACLE_GROUP, Driver, Group
+from nodes.replicas.driver import Driver, Group
 from tests.sim.checks.clocks import ClockMonitor
 from tests.sim.checks.locks import POLL_INTERVAL, LockMonitor
 from tests.sim.checks.priorities import PriorityMonitor

@@ -76,6 +76,8 @@ class NodeReplacement:
 
         def callback(response: NodeRemovals | StoreError) -> None:
             if isinstance(response, StoreError) and not isinstance(response, Unavailable | OutcomeUnknown):
+                if "would have no majority" in str(response):
+                    return  # it must be accepted once the faults are healed
                 raise Violation("15 orders", f"{command} is refused: {response}")
             if isinstance(response, NodeRemovals) and self._commands[:1] == [command]:
                 self._commands.pop(0)

@@ -1,0 +1,39 @@
+"""Measures the load of a group, and whether a split could divide it."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import Any
+
+from nodes.core.txn.messages import Decide, Execute, ReadIndexRequest, SequenceRequest, SnapshotRead
+
+REQUESTS: frozenset[type] = frozenset((Execute, SnapshotRead, ReadIndexRequest, SequenceRequest, Decide))
+SAMPLE_EVERY = 17  # a prime, so that the samples rarely follow the rhythm of an application
+SAMPLES_KEPT = 64
+
+
+class LoadMeter:
+    """Counts `requests`, and samples the first column of the key that they lock."""
+
+    def __init__(self) -> None:
+        self.requests = 0
+        self._reported = 0
+        self._keys: deque[bytes] = deque(maxlen=SAMPLES_KEPT)
+
+    def count(self, request: Any) -> None:
+        self.requests += 1
+        if self.requests % SAMPLE_EVERY == 0:
+            fragments = request.fragments[:1] if isinstance(request, Execute | SnapshotRead) else []
+            self._keys.append(next((lock.key for each in fragments for lock in each.locks if lock.key), b""))
+
+    def take(self) -> int:
+        """Returns the number of requests since the last call."""
+        count = self.requests - self._reported
+        self._reported = self.requests
+        return count
+
+    @property
+    def is_divisible(self) -> bool:
+        """The most frequent key stays in one child, and requests without a key go to both. A third must be others."""
+        counts = Counter([key for key in self._keys if key])
+        return 3 * (counts.total() - max(counts.values(), default=0)) > len(self._keys)

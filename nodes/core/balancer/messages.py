@@ -1,0 +1,35 @@
+"""Defines what every node reports to the balancer on the leader of `s0`."""
+
+from __future__ import annotations
+
+import msgspec
+
+from nodes.core.locality import Locality
+
+
+class LeaderReport(msgspec.Struct, array_like=True, frozen=True):
+    """`slot` is that of the group's newest members, which may not be chosen unless the group `is_stable`. `load` counts
+    requests per second. It `is_divisible` unless most of it goes to one key or to all keys."""
+
+    epoch: int
+    slot: int
+    is_stable: bool
+    load: int
+    is_divisible: bool
+    is_expired: bool
+    phase: str
+    copied_bytes: int
+    total_bytes: int
+
+
+class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
+    """`stores` has the used bytes of each running replica that has a store. The node can use `spare_bytes` more before
+    it refuses writes. It knows the membership up to `membership_slot` of `s0`."""
+
+    sent_at: tuple[int, int]  # (boot, tick)
+    locality: Locality
+    free_bytes: int
+    spare_bytes: int
+    membership_slot: int
+    stores: dict[str, int]
+    leads: dict[str, LeaderReport]

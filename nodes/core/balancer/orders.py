@@ -1,0 +1,135 @@
+"""Checks the orders of operators, and turns them into changes of the cluster membership.
+
+*Invariants*: an order that is repeated changes nothing more. A refusal names its reason, and nothing has happened.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.balancer.planner import begin, replica_move, split_move
+from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
+from nodes.core.membership import ADD, Members, MembershipCommand, Move, apply_command
+from txstore.errors import BadRequest, NotFound
+from txstore.protocol.ids import node_name
+from txstore.protocol.placement import (
+    MAX_REPLICAS,
+    MOVE,
+    SPLIT,
+    BalancerOrder,
+    BalancerSettings,
+    ChangeSettings,
+    MoveReplica,
+    SplitShard,
+)
+
+ORDERED = "an operator has ordered it"
+MIN_SPLIT_BYTES = 256 << 10  # below the size of an empty store, shards would split down to single slots
+_RANGES = {"is_paused": (0, 1), "replicas": (1, MAX_REPLICAS), "max_moves": (1, 64)}
+
+
+def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -> Members:
+    """Returns the members of `s0` after the order, which are the same if they reflect it already. Raises BadRequest or
+    NotFound."""
+    members, constraints = state.groups[SYSTEM_SHARD].members, Constraints(state)
+    if isinstance(order, MembershipCommand):
+        changed = apply_command(members, order, state.nodes, constraints.replicas)
+        if changed is not None and order.action != ADD:
+            _check_removal(constraints, Constraints(replace(state, membership=changed.membership)), order)
+        return changed or members
+    if isinstance(order, ChangeSettings):
+        settings = _settings(state.membership.settings, order)
+        return replace(members, membership=replace(state.membership, settings=settings))
+    move = _split(constraints, order) if isinstance(order, SplitShard) else _move(constraints, order)
+    return members if move is None else replace(members, membership=begin(state.membership, move, state.clock_ms))
+
+
+def _refusal(message: str) -> BadRequest:
+    return BadRequest(f"{message}; nothing happened")
+
+
+def _check_removal(before: Constraints, after: Constraints, command: MembershipCommand) -> None:
+    """Removing a node that is down endangers no majority, because it is part of none."""
+    name, hosts = node_name(command.node), after.host_count(after.staying)
+    if hosts < min(after.replicas, before.host_count(before.staying)) and not (
+        command.allow_fewer or command.successor
+    ):
+        message = f"without {name} there are {hosts} hosts for {after.replicas} replicas of each group"
+        raise _refusal(f"{message}: add a node on another host, or ask for fewer replicas")
+    for group in after.state.groups.values():
+        if command.node in group.voters and command.node in group.stores:
+            staying = [node for node in group.voters if node in after.staying]
+            successors = after.targets(group, command.node)[: len(group.voters) - len(staying)]
+            if not has_majority((*staying, *successors), group.stores.union(successors)):
+                remedy = f"bring back or replace {names(group.unavailable)}" if group.unavailable else "add a node"
+                raise _refusal(f"without {name}, {group.name} would have no majority: {remedy} first")
+
+
+def _settings(settings: BalancerSettings, order: ChangeSettings) -> BalancerSettings:
+    for name, value in order.changes.items():
+        if name not in settings.__struct_fields__:
+            raise _refusal(f"the balancer has no setting {name!r}: use one of {', '.join(settings.__struct_fields__)}")
+        low, high = _RANGES.get(name, (0, 1 << 50))
+        if not low <= value <= high:
+            raise _refusal(f"{name} must be from {low} to {high:,}, not {value}")
+        if name == "split_bytes" and 0 < value < MIN_SPLIT_BYTES:
+            raise _refusal(f"split_bytes must be 0 or at least {MIN_SPLIT_BYTES:,}, not {value}")
+        settings = replace(settings, **{name: bool(value) if name == "is_paused" else int(value)})
+    return settings
+
+
+def _group(state: ClusterState, name: str) -> GroupState:
+    if name not in state.groups:
+        raise NotFound(f"there is no group {name}")
+    return state.groups[name]
+
+
+def _busy_reason(constraints: Constraints, group: GroupState) -> str:
+    if (move := constraints.moves.get(group.name)) is not None:
+        return f"it is being {'split' if move.kind == SPLIT else 'moved'}, so try again when that has ended"
+    return "" if group.is_current else "it has no leader, or its members are changing, so try again soon"
+
+
+def _split(constraints: Constraints, order: SplitShard) -> Move | None:
+    running, retired = constraints.moves.get(order.group), constraints.state.shards.retired
+    if order.group in [f"s{shard}" for shard in retired] or (running is not None and running.kind == SPLIT):
+        return None
+    group = _group(constraints.state, order.group)
+    if not group.shard:
+        raise _refusal(f"{group.name} cannot split: only the shards of user tables can")
+    if reason := _busy_reason(constraints, group) or constraints.split_obstacle(group):
+        raise _refusal(f"{group.name} cannot split: {reason}")
+    return split_move(group, ORDERED)
+
+
+def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
+    state, source, target = constraints.state, order.source, order.target
+    group = _group(state, order.group)
+    earlier = [each for each in (*state.membership.ended_moves, *state.membership.moves) if each.group == group.name]
+    for last in earlier[-1:]:
+        if (last.kind, last.source, last.target, last.cancel_reason) == (MOVE, source, target, ""):
+            return None
+    if target not in state.nodes:
+        raise NotFound(f"there is no node {node_name(target)}")
+    if source not in group.voters:
+        raise NotFound(f"{node_name(source)} has no replica of {group.name}: it is on {names(group.voters)}")
+    move = replica_move(group, source, target, ORDERED)
+    if reason := _busy_reason(constraints, group) or _move_obstacle(constraints, group, move):
+        raise _refusal(f"{group.name} cannot move to {node_name(target)}: {reason}")
+    return move
+
+
+def _move_obstacle(constraints: Constraints, group: GroupState, move: Move) -> str:
+    target = move.target
+    if group.is_retired:
+        return "it has split, and will be deleted"
+    if target in group.voters or not constraints.places(group, move.source, [target]):
+        return f"that {'node' if target in group.voters else 'host'} has a replica of it already"
+    if target not in constraints.alive or not constraints.is_up(target):
+        return "that node is down or leaving"
+    if not constraints.has_room(target, group.used_bytes):
+        return f"that node has no room for {size_text(group.used_bytes)}"
+    if group.unavailable and move.source in group.stores and not has_majority(move.voters, group.stores):
+        return f"its majority would depend on the new replica, so move the one on {names(group.unavailable)} first"
+    return ""

@@ -1,0 +1,375 @@
+"""Maps the state of a cluster to the balancer's next move (docs/architecture/22-balancer.md).
+
+The rules have a fixed order: repair, spread over hosts and zones, split by size, even out replicas, even out leaders,
+and split by load. This resembles the allocator of CockroachDB and the schedulers of TiKV's placement driver.
+
+*Invariants*: a group has at most one move or split at a time. Each move lowers the measure of its own rule, and raises
+none of an earlier rule. So the moves end if the cluster stays the same, and no placement comes back.
+*Left out*: nodes of different capacities, swaps of two replicas, and merging shards.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+from msgspec.structs import replace
+
+from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD
+from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
+from nodes.core.membership import ClusterMembership, Members, Move, remove_from_cluster
+from txstore.protocol.ids import node_name
+from txstore.protocol.placement import ADD_REPLICA, LEADER, MOVE, REMOVE_REPLICA, SPLIT, Obstacle
+
+MIN_WEIGHT = 1 << 20  # a smaller shard counts as this many bytes, so small shards are spread by their number
+TOLERANCE = 0.1  # nothing moves between two nodes that are both this close to the mean
+MIN_GAP = 1.25  # two nodes must differ by this multiple of what moves, so that noise does not move it back
+LOAD_GAP = 1.5  # the same for load, which is noisier
+MAX_SKEW = 20  # hashing makes a shard this many times larger than its sibling only if it has very few shard keys
+GIVE_UP_MS = 30_000  # a move waits this long for a node that is down
+ENDED_KEPT = 20
+
+
+def next_move(state: ClusterState) -> Move | None:
+    """Returns the move or split that should begin now. Moves of groups without a leader copy nothing, and so do not
+    count towards the limit."""
+    running = [move for move in state.membership.moves if state.groups[move.group].leader]
+    if len(running) < state.membership.settings.max_moves:
+        for finding in Planner(state).findings():
+            if isinstance(finding, Move):
+                return finding
+    return None
+
+
+def advance(state: ClusterState) -> Members:
+    """Returns the members of `s0` after one round of the balancer, which may be the same as before."""
+    state = mark_dead(state)
+    state = replace(state, membership=_end_moves(state))
+    expired = _expired_shards(state)
+    remaining = {name: group for name, group in state.groups.items() if group.shard not in expired}
+    membership = replace(state.membership, deleted=state.membership.deleted | expired)
+    while (move := next_move(replace(state, groups=remaining, membership=membership))) is not None:
+        membership = begin(membership, move, state.clock_ms)
+    members = replace(state.groups[SYSTEM_SHARD].members, membership=membership)
+    for node in state.membership.leaving:
+        if _is_drained(state, node):
+            members = remove_from_cluster(members, node)
+    return members
+
+
+def begin(membership: ClusterMembership, move: Move, clock_ms: int) -> ClusterMembership:
+    begun = replace(move, id=membership.last_move_id + 1, begun_ms=clock_ms)
+    return replace(membership, moves=(*membership.moves, begun), last_move_id=begun.id)
+
+
+def replica_move(group: GroupState, source: int, target: int, reason: str) -> Move:
+    """`target` inherits the rank of `source`. Without a source it adds a replica, and without a target removes one."""
+    ranked = [target if node == source else node for node in (*group.voters, 0)]
+    voters = tuple([node for node in ranked if node])
+    kind = MOVE if source and target else ADD_REPLICA if target else REMOVE_REPLICA
+    return Move(kind, group.name, voters, reason, source, target, source == group.voters[0], group.is_retired)
+
+
+def split_move(group: GroupState, reason: str) -> Move:
+    return Move(SPLIT, group.name, group.voters, reason)
+
+
+def _leader_move(group: GroupState, target: int, reason: str) -> Move:
+    voters = (target, *[node for node in group.voters if node != target])
+    return Move(LEADER, group.name, voters, reason, group.voters[0], target, hands_over=True)
+
+
+def mark_dead(state: ClusterState) -> ClusterState:
+    """A node stays dead until it reports, although a new leader of `s0` counts its time from zero."""
+    after_ms, dead = state.membership.settings.dead_after_s * 1_000, state.membership.dead
+    limits = {node: 0 if node in dead else after_ms for node in state.nodes}
+    found = tuple([node for node, each in state.nodes.items() if after_ms and each.down_ms > limits[node]])
+    return replace(state, membership=replace(state.membership, dead=found))
+
+
+def _end_moves(state: ClusterState) -> ClusterMembership:
+    constraints = Constraints(state)
+    running: list[Move] = []
+    ended = list(state.membership.ended_moves)
+    for move in state.membership.moves:
+        group = state.groups[move.group]
+        if _is_done(constraints, move, group):
+            ended.append(replace(move, ended_ms=state.clock_ms))
+        elif reason := _cancel_reason(constraints, move, group):
+            ended.append(replace(move, ended_ms=state.clock_ms, cancel_reason=reason))
+        else:
+            running.append(move)
+    return replace(state.membership, moves=tuple(running), ended_moves=tuple(ended[-ENDED_KEPT:]))
+
+
+def _is_done(constraints: Constraints, move: Move, group: GroupState) -> bool:
+    if move.kind == SPLIT:
+        return group.is_retired
+    first = move.voters[0]
+    is_handover_due = (
+        move.hands_over and group.leader != first and first in constraints.usable and first in group.stores
+    )
+    return group.is_current and group.voters == move.voters and not is_handover_due
+
+
+def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> str:
+    """Nothing has to be undone: a leader drops a learner that no move names, and a repair removes a surplus voter."""
+    if group.is_retired != move.is_retired:
+        return "the shard has split"
+    nodes, dead = constraints.state.nodes, constraints.state.membership.dead
+    lost = [node for node in move.voters if node not in nodes or node in dead or nodes[node].down_ms > GIVE_UP_MS]
+    for node in move.voters:
+        if move.kind == SPLIT or node not in group.voters:
+            if node not in constraints.staying:
+                return f"{node_name(node)} is leaving"
+            if node in lost:
+                return f"{node_name(node)} is down"
+            if constraints.is_up(node) and node not in constraints.usable:
+                return f"the disk of {node_name(node)} is full"
+    return "" if has_majority(move.voters, set(move.voters).difference(lost)) else f"it needs {names(lost)}"
+
+
+def _expired_shards(state: ClusterState) -> dict[int, int]:
+    constraints = Constraints(state)
+    return {
+        group.shard: group.members.split.ts
+        for group in state.groups.values()
+        if group.members.split is not None
+        and group.is_expired
+        and group.name not in constraints.moves
+        and not constraints.is_needed_by_children(group)
+    }
+
+
+def _is_drained(state: ClusterState, node: int) -> bool:
+    """Returns whether the node is only a learner of `s0`. A leader with an older membership might still add it."""
+    system = state.groups[SYSTEM_SHARD].members
+    if node in system.voters or any(node in move.voters for move in system.membership.moves):
+        return False
+    others = [group for group in state.groups.values() if group.name != SYSTEM_SHARD]
+    return all(group.is_current and group.is_informed and node not in group.members.all for group in others)
+
+
+def _weight(group: GroupState) -> int:
+    return max(group.used_bytes, MIN_WEIGHT) if group.shard else 1
+
+
+class Planner:
+    """Applies the rules to one state. A group's leader is taken to be its first voter, so that elections and the
+    handovers of operators cause no moves."""
+
+    def __init__(self, state: ClusterState) -> None:
+        self._state = state
+        self._settings = state.membership.settings
+        self._constraints = constraints = Constraints(state)
+        self._idle = [each for each in state.groups.values() if each.is_current and each.name not in constraints.moves]
+        self._live = [each for each in state.groups.values() if not each.is_retired]
+        healthy = [each for each in self._idle if not each.is_retired and each.stores.issuperset(each.voters)]
+        self._shards = [each for each in healthy if each.shard]
+        self._system = [each for each in healthy if not each.shard]
+        self._bytes: Counter[int] = Counter()
+        self._system_replicas: Counter[int] = Counter()
+        for group in self._live:
+            for node in constraints.goal(group):
+                self._totals(group)[node] += _weight(group)
+        self._loads = self._led(lambda group: group.load if group.shard else 0)
+
+    def _totals(self, group: GroupState) -> Counter[int]:
+        return self._bytes if group.shard else self._system_replicas
+
+    def _led(self, measure: Callable[[GroupState], int]) -> Counter[int]:
+        totals: Counter[int] = Counter()
+        for group in self._live:
+            totals[self._constraints.goal(group)[0]] += measure(group)
+        return totals
+
+    def findings(self) -> Iterator[Move | Obstacle]:
+        """Yields what should be done, most urgent first, and what cannot be done. Only the first move is valid."""
+        constraints = self._constraints
+        for group in sorted(self._idle, key=lambda each: (each.is_retired, len(each.voters) - len(each.unavailable))):
+            if (repair := self._repair(group)) is not None:
+                yield repair
+        if self._settings.is_paused or not self._state.is_steady:
+            return
+        yield from self._spread()
+        yield from self._split_by_size()
+        if not all(constraints.is_up(node) for node in constraints.alive):
+            return  # it will soon be back or dead, and either changes the shares
+        if any(move.kind in (ADD_REPLICA, REMOVE_REPLICA) for move in constraints.moves.values()):
+            return  # more of them may follow
+        yield from self._even_out(self._shards, self._bytes)
+        yield from self._even_out(self._system, self._system_replicas)
+        is_whole = all(each.is_current or each.name in constraints.moves for each in self._live)
+        if is_whole and all(move.kind == LEADER for move in constraints.moves.values()):
+            yield from self._system_leaders()
+            yield from self._leaders_by_load()
+            yield from self._leaders_by_count()
+            yield from self._split_by_load()
+
+    # -- replicas
+
+    def _repair(self, group: GroupState) -> Move | Obstacle | None:
+        constraints = self._constraints
+        kept = constraints.staying if self._settings.is_paused else constraints.alive
+        outgoing = [node for node in group.voters if node not in kept]
+        count, wanted = len(group.voters), constraints.wanted_voters(group)
+        if not outgoing and (count == wanted or group.is_retired):
+            return None
+        reason = f"it has {count} of {wanted} replicas"
+        source = self._least_useful(group, outgoing or list(group.voters)) if outgoing or count > wanted else 0
+        if outgoing:
+            reason = f"{node_name(source)} is {'dead' if source in constraints.staying else 'leaving'}"
+        if constraints.is_needed_by_children(group):
+            return Obstacle(group.name, f"{reason}, but the children of this retired shard still need it there")
+        if count <= wanted:
+            if target := self._best_target(group, source):
+                return replica_move(group, source, target, reason)
+            if places := constraints.places(group, source, constraints.staying):
+                return Obstacle(group.name, f"{reason}, but each node for a replica is down or full: {names(places)}")
+            if not source or source in constraints.staying:
+                return Obstacle(group.name, f"{reason}, but no other host can take a replica: add a node")
+        move = replica_move(group, source, 0, reason)
+        if has_majority(move.voters, group.stores):
+            return move
+        return Obstacle(group.name, f"{reason}, but without {node_name(source)} no majority would be available")
+
+    def _least_useful(self, group: GroupState, nodes: list[int]) -> int:
+        def rank(node: int) -> tuple[bool, tuple[int, int], bool, int, int]:
+            crowding = self._constraints.crowding(group, node, node)
+            return node not in group.stores, crowding, node != group.voters[0], self._totals(group)[node], node
+
+        return max(nodes, key=rank)
+
+    def _best_target(self, group: GroupState, source: int) -> int:
+        """Prefers the successor that an operator has named, then another zone, and then the emptiest node."""
+        successor = self._state.membership.leaving.get(source, 0)
+
+        def rank(node: int) -> tuple[bool, tuple[int, int], int, int]:
+            return node != successor, self._constraints.crowding(group, source, node), self._totals(group)[node], node
+
+        return min(self._constraints.targets(group, source), key=rank, default=0)
+
+    def _spread(self) -> Iterator[Move | Obstacle]:
+        crowding = self._constraints.crowding
+        for group in self._system + self._shards:
+            source = self._least_useful(group, list(group.voters))
+            before = crowding(group, source, source)
+            if before == (0, 0):
+                continue
+            reason = f"{node_name(source)} shares its {'host' if before[0] else 'zone'} with another replica"
+            target = self._best_target(group, source)
+            if target and crowding(group, source, target) < before:
+                yield replica_move(group, source, target, reason)
+            elif before[0]:
+                yield Obstacle(group.name, f"{reason}, but no other host can take it: add a node")
+
+    def _even_out(self, groups: list[GroupState], totals: Counter[int]) -> Iterator[Move]:
+        """Each move lowers the sum of the squares of the `totals`."""
+        constraints = self._constraints
+        mean = sum([totals[node] for node in constraints.alive]) / max(1, len(constraints.alive))
+        for source in sorted(constraints.alive, key=lambda node: -totals[node]):
+            held = [group for group in groups if source in group.voters]
+            for target in sorted(constraints.usable, key=lambda node: totals[node]):
+                gap = totals[source] - totals[target]
+                if gap <= 0 or max(totals[source] - mean, mean - totals[target]) <= TOLERANCE * mean:
+                    break
+                if (group := self._best_replica(held, source, target, gap)) is not None:
+                    yield replica_move(group, source, target, self._imbalance(group, source, target))
+                    return
+
+    def _best_replica(self, held: list[GroupState], source: int, target: int, gap: int) -> GroupState | None:
+        """Prefers the replica that closes most of the gap, and then one that needs no handover."""
+        constraints = self._constraints
+        fitting = [
+            group
+            for group in held
+            if MIN_GAP * _weight(group) <= gap
+            and target not in group.voters
+            and constraints.crowding(group, source, target) <= constraints.crowding(group, source, source)
+            and constraints.has_room(target, group.used_bytes)
+        ]
+        fitting.sort(key=lambda group: (abs(gap - 2 * _weight(group)), group.voters[0] == source))
+        return fitting[0] if fitting else None
+
+    def _imbalance(self, moved: GroupState, source: int, target: int) -> str:
+        def share(node: int) -> str:
+            if not moved.shard:
+                return f"{self._system_replicas[node]} of the system groups"
+            sizes = [each.used_bytes for each in self._live if each.shard and node in self._constraints.goal(each)]
+            return f"{len(sizes)} of the shards ({size_text(sum(sizes))})"
+
+        return f"{node_name(source)} has {share(source)}, and {node_name(target)} has {share(target)}"
+
+    # -- leaders
+
+    def _handovers(self, groups: list[GroupState], totals: Counter[int]) -> list[tuple[GroupState, int, int]]:
+        """Returns each possible (group, source, target) whose totals differ by two or more, widest gap first."""
+        found = [
+            (group, group.voters[0], node)
+            for group in groups
+            for node in group.voters[1:]
+            if totals[group.voters[0]] - totals[node] > 1 and node in self._constraints.usable
+        ]
+        return sorted(found, key=lambda each: totals[each[2]] - totals[each[1]])
+
+    def _system_leaders(self) -> Iterator[Move]:
+        """The oracle moves last, because all transactions wait for its handover."""
+        counts = self._led(lambda group: int(not group.shard))
+        groups = sorted(self._system, key=lambda group: group.name == ORACLE_GROUP)
+        for group, source, target in self._handovers(groups, counts):
+            reason = f"{node_name(source)} leads {counts[source]} system groups, and {node_name(target)} leads"
+            yield _leader_move(group, target, f"{reason} {counts[target]}")
+
+    def _relieves(self, source: int, target: int, load: int) -> bool:
+        """Returns whether it is worth a handover to shift this load away from an overloaded node."""
+        high, low = self._loads[source], self._loads[target]
+        is_overloaded = 0 < self._settings.split_load < high and high > LOAD_GAP * low
+        return is_overloaded and TOLERANCE * (high - low) < load < (high - low) / LOAD_GAP
+
+    def _leaders_by_load(self) -> Iterator[Move]:
+        loads = self._loads
+        for group, source, target in self._handovers(sorted(self._shards, key=lambda each: -each.load), loads):
+            if self._relieves(source, target, group.load):
+                reason = f"{node_name(source)} serves {loads[source]:,} requests per second, and {node_name(target)}"
+                yield _leader_move(group, target, f"{reason} serves {loads[target]:,}")
+
+    def _leaders_by_count(self) -> Iterator[Move]:
+        """The oracle's work grows with the cluster. It counts as two groups with three nodes, and as more than a node's
+        share of the shards with nine. No handover may concentrate a load that matters."""
+        nodes, loads, limit = max(3, len(self._constraints.alive)), self._loads, self._settings.split_load
+        weights = {SYSTEM_SHARD: 0, ORACLE_GROUP: 2 + len(self._state.shards.live) * (nodes - 3) // (6 * nodes)}
+        counts = self._led(lambda group: weights.get(group.name, 1))
+        for group, source, target in self._handovers(sorted(self._shards, key=lambda each: each.load), counts):
+            if not limit or not group.load or loads[target] + group.load <= max(limit // 2, loads[source]):
+                reason = f"{node_name(source)} leads more than its share, compared with {node_name(target)}"
+                yield _leader_move(group, target, reason)
+
+    # -- splits
+
+    def _split(self, group: GroupState, reason: str, futility: str) -> Move | Obstacle:
+        if obstacle := futility or self._constraints.split_obstacle(group):
+            return Obstacle(group.name, f"{reason}, but it is not split: {obstacle}")
+        return split_move(group, reason)
+
+    def _split_by_size(self) -> Iterator[Move | Obstacle]:
+        limit = self._settings.split_bytes
+        large = [each for each in self._idle if each.shard and not each.is_retired and 0 < limit < each.used_bytes]
+        for group in sorted(large, key=lambda each: -each.used_bytes):
+            reason = f"it has {size_text(group.used_bytes)}, more than {size_text(limit)}"
+            yield self._split(group, reason, "its rows have too few shard keys" if self._is_skewed(group) else "")
+
+    def _is_skewed(self, group: GroupState) -> bool:
+        shards = self._state.shards
+        parent = shards.parent_of(group.shard)
+        sibling = self._state.groups.get(f"s{sum(shards.children_of(parent)) - group.shard}") if parent else None
+        return sibling is not None and not sibling.is_retired and group.used_bytes > MAX_SKEW * sibling.used_bytes
+
+    def _split_by_load(self) -> Iterator[Move | Obstacle]:
+        hot = [group for group in self._shards if group.hot_ms > self._settings.split_load_after_s * 1_000]
+        for group in sorted(hot, key=lambda each: -each.load):
+            futility = ""
+            if not group.is_divisible:
+                futility = "most requests are for one key, or for all rows"
+            elif not any(self._relieves(group.voters[0], node, group.load // 2) for node in group.voters[1:]):
+                futility = "it has no replica on a node that is much less busy"
+            yield self._split(group, f"it serves {group.load:,} requests per second", futility)

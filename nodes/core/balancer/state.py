@@ -1,0 +1,167 @@
+"""Describes a cluster as the balancer sees it at one moment, and says where a replica may go.
+
+The description may be outdated. That can cost a needless move, but never data: a group's leader checks each step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+
+import msgspec
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.locality import Locality
+from nodes.core.membership import ClusterMembership, Members
+from nodes.sql.shard_map import ShardMap
+from txstore.protocol.ids import node_name
+from txstore.protocol.placement import ADD_REPLICA, MOVE, SPLIT
+
+DISK_MARGIN = 1.25  # a store grows while it is copied
+
+
+class NodeState(msgspec.Struct, frozen=True):
+    """`down_ms` is 0 for a node that is up. The host is "" until the node has reported."""
+
+    locality: Locality
+    spare_bytes: int = 0
+    down_ms: int = 0
+
+
+class GroupState(msgspec.Struct, frozen=True):
+    """`stores` has the nodes that are up and have a store. The group `is_current` if its leader reports these
+    `members` as stable, and `is_informed` if that leader also knows the current membership."""
+
+    name: str
+    members: Members
+    leader: int
+    stores: frozenset[int]
+    used_bytes: int = 0
+    load: int = 0
+    hot_ms: int = 0
+    is_divisible: bool = True
+    is_expired: bool = False
+    is_current: bool = True
+    is_informed: bool = True
+
+    @property
+    def voters(self) -> tuple[int, ...]:
+        return self.members.voters
+
+    @property
+    def is_retired(self) -> bool:
+        return self.members.split is not None
+
+    @property
+    def shard(self) -> int:
+        """Returns the number of a user shard, and 0 for the other groups."""
+        return int(self.name[1:]) if self.name[0] == "s" else 0
+
+    @property
+    def unavailable(self) -> tuple[int, ...]:
+        return tuple([node for node in self.voters if node not in self.stores])
+
+
+class ClusterState(msgspec.Struct, frozen=True):
+    """The cluster `is_steady` if no node has come or gone for a while. `clock_ms` is only for the records."""
+
+    nodes: dict[int, NodeState]
+    groups: dict[str, GroupState]
+    membership: ClusterMembership
+    shards: ShardMap
+    initial_replicas: int
+    initial_system_voters: int
+    is_steady: bool = True
+    clock_ms: int = 0
+
+
+def has_majority(voters: tuple[int, ...], available: Iterable[int]) -> bool:
+    return 2 * len(set(voters).intersection(available)) > len(voters)
+
+
+def names(nodes: Iterable[int]) -> str:
+    return ", ".join([node_name(node) for node in nodes])
+
+
+def size_text(size: float) -> str:
+    return f"{size / (1 << 20):,.1f} MiB"
+
+
+class Constraints:
+    """Answers what is allowed in one state of the cluster. It counts the running moves as if they had ended."""
+
+    def __init__(self, state: ClusterState) -> None:
+        self.state = state
+        membership = state.membership
+        self.replicas = membership.settings.replicas or state.initial_replicas
+        self.moves = {move.group: move for move in membership.moves}
+        self.staying = [node for node in state.nodes if node not in membership.leaving]
+        self.alive = [node for node in self.staying if node not in membership.dead]
+        self.usable = [node for node in self.alive if self.is_up(node) and state.nodes[node].spare_bytes > 0]
+        hosts = {node: each.locality.host for node, each in state.nodes.items() if each.locality.host}
+        self._hosts = hosts if len(set(hosts.values())) > 1 else {}  # on one machine, each node counts as a host
+        self._zones = {node: each.locality.zone for node, each in state.nodes.items() if each.locality.zone}
+        self._reserved: Counter[str] = Counter()  # by machine, because its nodes may share a disk
+        for move in membership.moves:
+            growing = move.voters if move.kind == SPLIT else (move.target,) if move.kind in (MOVE, ADD_REPLICA) else ()
+            for node in growing if move.group in state.groups else ():
+                self._reserved[hosts.get(node, "")] += state.groups[move.group].used_bytes
+
+    def is_up(self, node: int) -> bool:
+        return node in self.state.nodes and not self.state.nodes[node].down_ms
+
+    def goal(self, group: GroupState) -> tuple[int, ...]:
+        return self.moves[group.name].voters if group.name in self.moves else group.voters
+
+    def host_count(self, nodes: list[int]) -> int:
+        return len({self._hosts.get(node, node_name(node)) for node in nodes})
+
+    def wanted_voters(self, group: GroupState) -> int:
+        if group.name != SYSTEM_SHARD:
+            return self.replicas
+        return max(self.replicas, min(self.state.initial_system_voters, self.host_count(self.alive)))
+
+    def crowding(self, group: GroupState, source: int, node: int) -> tuple[int, int]:
+        """Counts the voters besides `source` that share a host with `node`, and those that share a zone."""
+        others = [each for each in group.voters if each != source]
+        host, zone = self._hosts.get(node, ""), self._zones.get(node, "")
+        hosts, zones = [self._hosts.get(each) for each in others], [self._zones.get(each) for each in others]
+        return hosts.count(host), zones.count(zone)
+
+    def places(self, group: GroupState, source: int, nodes: Iterable[int]) -> list[int]:
+        """Returns the nodes whose host may get the replica of `source`, or a new one if that is 0. A replica shares a
+        host only if it did so before, as in a cluster that began on one machine."""
+        shared = self.crowding(group, source, source)[0]
+        return [node for node in nodes if node not in group.voters and self.crowding(group, source, node)[0] <= shared]
+
+    def targets(self, group: GroupState, source: int) -> list[int]:
+        """Returns the places that can take the replica now."""
+        return [node for node in self.places(group, source, self.usable) if self.has_room(node, group.used_bytes)]
+
+    def has_room(self, node: int, size: int) -> bool:
+        found = self.state.nodes[node]
+        return found.spare_bytes > DISK_MARGIN * (size + self._reserved[found.locality.host])
+
+    def is_needed_by_children(self, group: GroupState) -> bool:
+        """Returns whether a retired shard must stay where it is, because a child builds its stores from it."""
+        if not group.is_retired:
+            return False
+        shards = self.state.shards
+        live = [each for each in shards.children_of(group.shard) if each not in shards.retired]
+        children = [self.state.groups.get(f"s{each}") for each in live]
+        return not all(child is not None and has_majority(child.voters, child.stores) for child in children)
+
+    def split_obstacle(self, group: GroupState) -> str:
+        """Returns why a live user shard cannot split now, or ""."""
+        shards = self.state.shards
+        if len(shards.slots_of(group.shard)) < 2:
+            return "it has only one hash slot"
+        if group.unavailable:
+            return f"its replica on {names(group.unavailable)} is down or has no store"
+        machines = [self.state.nodes[node].locality.host for node in group.voters]
+        for node, machine in zip(group.voters, machines, strict=True):
+            if node not in self.staying:
+                return f"{node_name(node)} is leaving"
+            if not self.has_room(node, group.used_bytes * machines.count(machine)):
+                return f"{node_name(node)} has no room for another {size_text(group.used_bytes)}"
+        return ""

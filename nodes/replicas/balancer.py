@@ -1,0 +1,172 @@
+"""Runs the balancer on the leader of `s0`: collects the nodes' reports, logs its decisions, and answers operators.
+
+nodes/core/balancer/ makes all decisions. Everything here is in memory, and a new leader learns it again in seconds.
+*Invariant*: an order is confirmed only once the chosen members of `s0` reflect it.
+"""
+
+from __future__ import annotations
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.balancer.messages import LeaderReport, NodeReport
+from nodes.core.balancer.orders import apply_order
+from nodes.core.balancer.planner import advance
+from nodes.core.balancer.state import ClusterState, GroupState, NodeState
+from nodes.core.balancer.view import placement_view
+from nodes.core.host import GATEWAY
+from nodes.core.locality import Locality
+from nodes.core.membership import Configuration, MembershipCommand
+from nodes.core.replicated_log import TICK_MS
+from nodes.messages import AdminRequest, AdminResponse
+from nodes.replicas.interfaces import LocalNode, Replica
+from nodes.replicas.placement import Placement
+from nodes.replicas.reporter import REPORT_TICKS
+from txstore.errors import StoreError
+from txstore.protocol import ids
+
+DOWN_TICKS = 3 * REPORT_TICKS  # a node is down if it is disconnected, or has not reported for this long
+BUSY_ROUND_TICKS = 8
+SMOOTHING_TICKS = 10_000 // TICK_MS  # loads are averaged over about this time
+
+
+class Balancer:
+    def __init__(self, driver: LocalNode, placement: Placement) -> None:
+        self._driver = driver
+        self._placement = placement
+        self._reports: dict[int, NodeReport] = {}
+        self._heard_at: dict[int, int] = {}  # the tick of each node's last report
+        self._watched_since: dict[int, int] = {}  # the tick since which this leadership has known each node
+        self._epoch = 0
+        self._round_at = 0
+        self._up: list[int] = []
+        self._steady_since = 0
+        self._loads: dict[str, float] = {}
+        self._hot_since: dict[str, int] = {}
+        self._requests: dict[tuple[int, int], AdminRequest] = {}  # these wait, in the order of their arrival
+
+    def on_report(self, sender: int, report: NodeReport) -> None:
+        if sender not in self._reports or self._reports[sender].sent_at < report.sent_at:
+            self._reports[sender] = report
+            self._heard_at[sender] = self._driver.now
+
+    def on_admin_request(self, group: Replica, message: AdminRequest) -> None:
+        if group.served_epoch:
+            self._requests[message.gateway, message.request_id] = message
+        else:
+            self._driver.send(message.gateway, GATEWAY, AdminResponse(message.request_id, group.leader))
+
+    def tick(self) -> None:
+        group, now = self._driver.groups.get(ids.group_code(SYSTEM_SHARD)), self._driver.now
+        if group is None or not group.served_epoch or group.configuration.slot < self._placement.membership_slot:
+            self._requests.clear()
+            return
+        if self._epoch != group.served_epoch:
+            self._epoch = group.served_epoch
+            self._watched_since, self._loads, self._hot_since, self._up = {}, {}, {}, []
+            self._round_at = now
+        membership = self._placement.membership
+        is_due = now - self._round_at >= (BUSY_ROUND_TICKS if membership.moves or membership.leaving else REPORT_TICKS)
+        if not (is_due or self._requests) or not self._watch_nodes():
+            return
+        for key, message in list(self._requests.items()):
+            if self._placement.is_stable(group) and self._answer(group, message):
+                del self._requests[key]
+        if is_due and self._placement.is_stable(group):
+            self._measure_loads()
+            self._round_at = now
+            members = advance(self.state(group))
+            if members != group.configuration.members:
+                self._placement.reconfigure(group, members)
+
+    def _answer(self, group: Replica, message: AdminRequest) -> bool:
+        """Returns False if the order must be chosen first."""
+        state, command = self.state(group), message.command
+        response = AdminResponse(message.request_id, group.leader, True, state.membership)
+        try:
+            if command is not None and (members := apply_order(state, command)) != group.configuration.members:
+                self._placement.reconfigure(group, members)
+                return False
+            if not isinstance(command, MembershipCommand):
+                response.view = placement_view(state, self._reports)
+        except StoreError as error:
+            response.error = error.info
+        self._driver.send(message.gateway, GATEWAY, response)
+        return True
+
+    # -- the cluster's state
+
+    def _watch_nodes(self) -> bool:
+        """Notes which nodes are up. Returns False while a connected one has had no time for its first report."""
+        driver, now, nodes = self._driver, self._driver.now, self._placement.nodes()
+        self._watched_since = {node: self._watched_since.get(node, now) for node in nodes}
+        connected = [node for node in nodes if node == driver.node or driver.network.is_connected(node)]
+        up = [node for node in connected if now - self._heard_at.get(node, -DOWN_TICKS) < DOWN_TICKS]
+        if up != self._up:
+            self._up = up
+            self._steady_since = now
+        return all(node in up or now - self._watched_since[node] > REPORT_TICKS for node in connected)
+
+    def _leaders(self) -> dict[str, tuple[int, LeaderReport]]:
+        found: dict[str, tuple[int, LeaderReport]] = {}
+        for node in self._up:
+            for name, report in self._reports[node].leads.items():
+                if name not in found or found[name][1].epoch < report.epoch:
+                    found[name] = (node, report)
+        return found
+
+    def _measure_loads(self) -> None:
+        """A group keeps its load while it has no leader."""
+        now, limit = self._driver.now, self._placement.membership.settings.split_load
+        weight = min(1.0, (now - self._round_at) / SMOOTHING_TICKS)
+        for name, (_, report) in self._leaders().items():
+            before = self._loads.get(name, float(report.load))
+            self._loads[name] = before + weight * (report.load - before)
+        hot = [name for name, load in self._loads.items() if 0 < limit < load]
+        self._hot_since = {name: self._hot_since.get(name, now - 1) for name in hot}
+
+    def state(self, system: Replica) -> ClusterState:
+        driver, placement, leaders = self._driver, self._placement, self._leaders()
+        return ClusterState(
+            nodes={node: self._node_state(node) for node in placement.nodes()},
+            groups={
+                name: self._group_state(name, each, leaders.get(name)) for name, each in placement.configurations()
+            },
+            membership=system.configuration.members.membership,
+            shards=driver.shards,
+            initial_replicas=driver.replicas,
+            initial_system_voters=len(placement.initial_configs[SYSTEM_SHARD].members.voters),
+            is_steady=(driver.now - self._steady_since) * TICK_MS >= driver.constants.rebalance_after_ms,
+            clock_ms=system.clock_ms,
+        )
+
+    def _node_state(self, node: int) -> NodeState:
+        report, now = self._reports.get(node), self._driver.now
+        silent_ticks = now - max(self._heard_at.get(node, 0), self._watched_since.get(node, now))
+        down_ms = 0 if node in self._up else max(1, silent_ticks * TICK_MS)
+        if report is None:
+            return NodeState(Locality(""), 0, down_ms)
+        return NodeState(report.locality, report.spare_bytes, down_ms)
+
+    def _group_state(self, name: str, config: Configuration, lead: tuple[int, LeaderReport] | None) -> GroupState:
+        """A group's size is the largest among its voters, so that it does not change with the leader."""
+        members, reports, now = config.members, self._reports, self._driver.now
+        stores = frozenset([node for node in members.all if node in self._up and name in reports[node].stores])
+        size = max([reports[node].stores.get(name, 0) for node in members.voters if node in reports], default=0)
+        load = round(self._loads.get(name, 0.0))
+        if name == SYSTEM_SHARD:
+            return GroupState(name, members, self._driver.node, stores, size, load)
+        if lead is None:
+            return GroupState(name, members, 0, stores, size, load, is_current=False)
+        leader, report = lead
+        return GroupState(
+            name,
+            members,
+            leader,
+            stores,
+            size,
+            load,
+            hot_ms=(now - self._hot_since.get(name, now)) * TICK_MS,
+            is_divisible=report.is_divisible,
+            is_expired=report.is_expired,
+            is_current=report.is_stable and report.slot == config.slot,
+            is_informed=reports[leader].membership_slot >= self._placement.membership_slot,
+        )

@@ -1,0 +1,72 @@
+"""Carries out the balancer's moves in the groups that this node leads (docs/architecture/22-balancer.md).
+
+A leader compares its group's members with the goal in the cluster membership, and takes the one step that follows. It
+keeps no plan, so its successor continues in the same way.
+
+*Invariants*: the voters change only if a majority of the new ones has a store and has caught up. A shard's members do
+not change while it splits. An older membership never undoes the work of a newer one.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.membership import Move, next_step
+from nodes.messages import SplitRequest
+from nodes.replicas.interfaces import LocalNode, Replica
+from nodes.replicas.placement import Placement
+from txstore.protocol import ids
+from txstore.protocol.placement import SPLIT
+
+STEP_TICKS = 4
+SWEEP_TICKS = 40  # groups without a move only drop the learners of cancelled ones
+HAND_OVER_TICKS = 40
+
+
+class Mover:
+    def __init__(self, driver: LocalNode, placement: Placement) -> None:
+        self._driver = driver
+        self._placement = placement
+        self._handovers: dict[int, tuple[int, int]] = {}  # maps a move to its count of attempts, and the last tick
+
+    def tick(self) -> None:
+        driver = self._driver
+        if driver.now % STEP_TICKS:
+            return
+        membership = self._placement.membership
+        driver.copy_limit.bytes_per_s = membership.settings.copy_bytes_per_s
+        moves = {ids.group_code(move.group): move for move in membership.moves}
+        self._handovers = {move.id: self._handovers.get(move.id, (0, -HAND_OVER_TICKS)) for move in membership.moves}
+        for code in list(moves) if driver.now % SWEEP_TICKS else list(driver.groups):
+            group = driver.groups.get(code)
+            if group is not None and group.served_epoch:
+                self._step(group, moves.get(code))
+
+    def _step(self, group: Replica, move: Move | None) -> None:
+        members, membership_slot = group.configuration.members, self._placement.membership_slot
+        if members.membership_slot > membership_slot:
+            return  # an earlier leader knew a newer membership
+        if move is not None and move.is_retired != (members.split is not None):
+            return  # it was planned before the split, and the children may still need these replicas
+        if move is not None and move.kind == SPLIT and not members.learners:
+            group.send(group.node, group.group, SplitRequest())
+            return
+        if not self._placement.is_stable(group) or group.splitter.phase:
+            return
+        goal = members.voters if move is None or move.kind == SPLIT else move.voters
+        ready = [group.node, *[node for node in members.others(group.node) if group.log.is_caught_up(node)]]
+        step = next_step(members, goal, ready, keeps_learners=group.group == SYSTEM_SHARD)
+        if step is not None and group.node in step.voters:
+            self._placement.reconfigure(group, replace(step, membership_slot=membership_slot))
+        elif move is not None and step is not None:
+            self._hand_over(group, move, [node for node in goal if node in ready])
+        elif move is not None and move.hands_over and members.voters == goal and goal[0] in ready[1:]:
+            self._hand_over(group, move, [goal[0]])
+
+    def _hand_over(self, group: Replica, move: Move, successors: list[int]) -> None:
+        """Tries the successors in turn, because one may fail to take over."""
+        attempts, tick = self._handovers[move.id]
+        if successors and self._driver.now - tick >= HAND_OVER_TICKS:
+            self._handovers[move.id] = (attempts + 1, self._driver.now)
+            group.transfer_leadership(successors[attempts % len(successors)])

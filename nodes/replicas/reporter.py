@@ -1,0 +1,71 @@
+"""Reports this node's disk, stores and leaderships to the balancer (docs/architecture/22-balancer.md)."""
+
+from __future__ import annotations
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.balancer.messages import LeaderReport, NodeReport
+from nodes.core.engine import StoreBlocked
+from nodes.core.replicated_log import TICK_MS
+from nodes.core.txn.participant.state_machine import Shard
+from nodes.replicas.disk_monitor import DiskMonitor
+from nodes.replicas.interfaces import LocalNode, Replica
+from nodes.replicas.placement import Placement
+from txstore.errors import ReplicaStopped
+
+REPORT_TICKS = 40
+CHECK_TICKS = 4
+
+
+class Reporter:
+    """Reports every REPORT_TICKS, and sooner when the balancer may be waiting for a change."""
+
+    def __init__(self, driver: LocalNode, placement: Placement, disk: DiskMonitor, boot: int) -> None:
+        self._driver = driver
+        self._placement = placement
+        self._disk = disk
+        self._boot = boot
+        self._sent_at = 0
+        self._reported = (0, 0, 0)
+
+    def tick(self) -> None:
+        driver, placement = self._driver, self._placement
+        if driver.now % CHECK_TICKS:
+            return
+        version = (driver.router.leader_of(SYSTEM_SHARD), placement.membership_slot, placement.announced_count)
+        if version[0] and (version != self._reported or driver.now % REPORT_TICKS == 0):
+            driver.to_leader(SYSTEM_SHARD, self._report())
+            self._reported = version
+            self._sent_at = driver.now
+
+    def _report(self) -> NodeReport:
+        driver = self._driver
+        stores: dict[str, int] = {}
+        leads: dict[str, LeaderReport] = {}
+        for group in [each for each in driver.groups.values() if not each.stop_reason]:
+            load = group.load.take() * 1_000 // ((driver.now - self._sent_at) * TICK_MS)
+            try:
+                stores[group.group] = group.store.used_bytes()
+                if group.served_epoch:
+                    leads[group.group] = self._of_leader(group, load)
+            except StoreBlocked:
+                continue
+            except ReplicaStopped as error:
+                group.fail(error)
+        free = driver.journal.free_bytes()
+        spare = 0 if self._disk.write_error else max(0, free - self._disk.low_bytes)
+        slot = self._placement.membership_slot
+        return NodeReport((self._boot, driver.now), driver.locality, free, spare, slot, stores, leads)
+
+    def _of_leader(self, group: Replica, load: int) -> LeaderReport:
+        copies = group.transfer.progress().values()
+        return LeaderReport(
+            epoch=group.served_epoch,
+            slot=group.configuration.slot,
+            is_stable=self._placement.is_stable(group),
+            load=load,
+            is_divisible=load > 0 and group.load.is_divisible,
+            is_expired=isinstance(group.machine, Shard) and group.machine.is_expired,
+            phase=group.splitter.phase,
+            copied_bytes=sum([copied for copied, _ in copies]),
+            total_bytes=sum([total for _, total in copies]),
+        )

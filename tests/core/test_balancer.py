@@ -1,0 +1,309 @@
+"""The balancer's rules, on a model in which each move succeeds: they converge, stay calm, and give their reasons."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from nodes.core.balancer.orders import apply_order
+from nodes.core.balancer.planner import GIVE_UP_MS, advance
+from nodes.core.balancer.state import ClusterState, GroupState, NodeState
+from nodes.core.balancer.view import placement_view
+from nodes.core.locality import Locality
+from nodes.core.membership import REMOVE, REPLACE, ClusterMembership, Members, MembershipCommand, Move, Split
+from nodes.replicas.router import initial_placement
+from nodes.sql.shard_map import ShardMap
+from tests.support.tiers import sampled
+from txstore.errors import BadRequest, NotFound
+from txstore.protocol.placement import LEADER, SPLIT, ChangeSettings, MoveReplica, SplitShard
+
+MIB = 1 << 20
+DEAD_MS = 601_000
+
+
+class Model:
+    def __init__(self, nodes: int = 3, shards: int = 6, replicas: int = 3, size: int = 0) -> None:
+        self.nodes: dict[int, NodeState] = {}
+        self.add(*range(1, nodes + 1))
+        self.groups = {
+            name: GroupState(name, Members(voters), 0, frozenset(), size)
+            for name, voters in initial_placement(nodes, shards, replicas).items()
+        }
+        self.membership, self.shards = ClusterMembership(), ShardMap(shards)
+        self.without_store: set[tuple[str, int]] = set()
+        self._initial = (replicas, len(self.groups["s0"].voters))
+
+    def add(self, *nodes: int, host: str = "", zone: str = "", spare: int = 1 << 50, down_ms: int = 0) -> None:
+        """Adds the nodes, or describes them anew."""
+        self.nodes |= {node: NodeState(Locality(host or f"h{node}", zone), spare, down_ms) for node in nodes}
+
+    def change(self, group: str, **fields: Any) -> None:
+        self.groups[group] = replace(self.groups[group], **fields)
+
+    @property
+    def state(self) -> ClusterState:
+        self.change("s0", members=replace(self.groups["s0"].members, membership=self.membership))
+        for name, group in self.groups.items():
+            up = [n for n in group.voters if not self.nodes[n].down_ms and (name, n) not in self.without_store]
+            self.change(name, stores=frozenset(up), leader=up[0])
+        return ClusterState(self.nodes, self.groups, self.membership, self.shards, *self._initial)
+
+    def order(self, order: Any) -> None:
+        self.membership = apply_order(self.state, order).membership
+
+    def configure(self, **changes: int) -> None:
+        self.order(ChangeSettings(changes))
+
+    def plan(self) -> tuple[Move, ...]:
+        self.membership = membership = advance(self.state).membership
+        self.nodes = {node: each for node, each in self.nodes.items() if node not in membership.removed}
+        self.groups = {name: each for name, each in self.groups.items() if each.shard not in membership.deleted}
+        assert len({move.group for move in membership.moves}) == len(membership.moves)
+        return membership.moves
+
+    def finish(self, move: Move) -> None:
+        group = self.groups[move.group]
+        if move.kind != SPLIT:
+            self.change(group.name, members=replace(group.members, voters=move.voters))
+            return
+        self.change(group.name, members=replace(group.members, split=Split(7, group.voters)))
+        self.shards = self.shards.after_split(group.shard)
+        for name in [f"s{child}" for child in self.shards.children_of(group.shard)]:
+            self.groups[name] = replace(group, name=name, used_bytes=group.used_bytes // 2, load=group.load // 2)
+
+    def settle(self, seed: int = 0) -> list[Move]:
+        """Finishes the moves in a random order, until there are no more. No placement may come back."""
+        rng, done, seen = random.Random(seed), list[Move](), set[Any]()
+        while moves := self.plan():
+            assert len(moves) <= self.membership.settings.max_moves
+            done.append(rng.choice(moves))
+            self.finish(done[-1])
+            placement = tuple(group.voters for group in self.groups.values())
+            assert placement not in seen, [(each.group, each.voters, each.reason) for each in done[-4:]]
+            seen.add(placement)
+        self.plan()
+        return done
+
+    def live(self) -> list[GroupState]:
+        return [self.groups[name] for name in self.shards.names]
+
+    def deviation(self) -> float:
+        sizes = [sum(each.used_bytes for each in self.live() if node in each.voters) for node in self.nodes]
+        return max(abs(size * len(sizes) / sum(sizes) - 1) for size in sizes)
+
+    def obstacles(self) -> dict[str, str]:
+        return {each.group: each.message for each in placement_view(self.state, {}).obstacles}
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 3])
+def test_a_new_small_cluster_has_nothing_to_move(nodes: int) -> None:
+    for shards in range(1, 14):
+        assert not Model(nodes, shards, nodes).plan(), shards
+
+
+@pytest.mark.parametrize("nodes", [4, 7, 9])
+def test_joining_nodes_take_their_share_and_give_it_back(nodes: int) -> None:
+    model = Model(shards=24, size=1_000)
+    model.add(*range(4, nodes + 1))
+    copies = [move for move in model.settle() if move.kind != LEADER]
+    assert model.deviation() <= 0.2
+    assert all(move.source <= 3 < move.target for move in copies), "nothing is copied twice"
+    assert len({model.groups[name].voters[0] for name in ("c1", "c2", "c3")}) == 3
+    leaders = Counter(group.voters[0] for group in model.live())
+    assert leaders[model.groups["c1"].voters[0]] < 24 / nodes
+    assert max(leaders.values()) <= 24 / nodes + 2
+    for node in range(4, nodes + 1):
+        model.order(MembershipCommand(REMOVE, node))
+    model.settle()
+    assert {frozenset(group.voters) for group in model.groups.values()} == {frozenset(model.nodes)}
+    assert list(model.nodes) == [1, 2, 3]
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", sampled(range(40), 20))
+def test_unequal_shards_end_within_a_fifth_of_the_mean_and_noise_moves_nothing_back(seed: int, offset: int) -> None:
+    rng = random.Random(seed + offset)
+    nodes = rng.randint(4, 9)
+    model = Model(shards=4 * nodes)
+    sizes = {name: rng.randint(100, 400) * MIB for name in model.shards.names}
+    model.add(*range(4, nodes + 1))
+    rounds = []
+    for _ in range(20):
+        for name, size in sizes.items():
+            model.change(name, used_bytes=int(size * rng.uniform(0.98, 1.02)))
+        rounds.append([move for move in model.settle(offset) if move.kind != LEADER])
+        assert model.deviation() <= 0.2
+    later = [(move.group, move.source, move.target) for moves in rounds[1:] for move in moves]
+    assert len(later) <= nodes
+    assert not any((group, target, source) in later for group, source, target in later)
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", sampled(range(200), 40))
+def test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(seed: int, offset: int) -> None:
+    rng = random.Random(seed + offset)
+    model, zones = Model(rng.randint(1, 5), rng.randint(1, 12)), rng.randint(1, 4)
+    for node in range(1, rng.randint(7, 12)):
+        host = rng.randint(1, 7) if node > 2 else node
+        model.add(node, host=f"h{host}", zone=f"z{host % zones}")
+    for name in model.shards.names:
+        model.change(name, used_bytes=rng.choice((1, 50, 900)) * MIB, load=rng.choice((0, 10, 900, 2_000)))
+    for _ in range(3):
+        places = {each.locality for each in model.nodes.values()}
+        model.configure(replicas=(replicas := rng.randint(1, min(5, len(places)))), max_moves=rng.randint(1, 6))
+        model.settle(offset)
+        for group in model.live():
+            found = {model.nodes[node].locality for node in group.voters}
+            assert len(found) == len(group.voters) == replicas
+            assert len({each.zone for each in found}) == min(replicas, len({each.zone for each in places}))
+        model.order(MembershipCommand(REMOVE, node := max(model.nodes), allow_fewer=True))
+        model.settle(offset)
+        assert node not in model.nodes
+
+
+def test_replicas_share_a_host_only_if_the_whole_cluster_does() -> None:
+    model = Model(nodes=1)
+    model.add(1, 2, 3, host="a")
+    model.add(4, host="b")
+    model.settle()
+    assert all(len(group.voters) == 2 and 4 in group.voters for group in model.groups.values())
+    assert model.obstacles()["s1"] == "it has 2 of 3 replicas, but no other host can take a replica: add a node"
+    model.add(4, host="a")
+    model.settle()
+    assert {len(group.voters) for group in model.groups.values()} == {3}
+
+
+def test_a_node_is_replaced_only_once_it_is_dead_and_it_stays_dead_under_a_new_leader() -> None:
+    model = Model()
+    model.add(4)
+    model.add(3, down_ms=599_000)
+    assert not model.plan()
+    model.add(3, down_ms=DEAD_MS)
+    assert {move.reason for move in model.plan()} == {"n3 is dead"}
+    model.add(3, down_ms=1)
+    model.settle()
+    assert all(set(group.voters) == {1, 2, 4} for group in model.groups.values())
+
+
+def test_a_paused_balancer_follows_only_orders() -> None:
+    model = Model(size=2_000 * MIB)
+    model.configure(is_paused=True)
+    model.add(4, 5)
+    model.add(3, down_ms=DEAD_MS)
+    assert not model.plan()
+    model.order(MembershipCommand(REPLACE, 3, 5))
+    assert {(move.source, move.target) for move in model.settle()} == {(3, 5)}
+
+
+def test_copies_and_splits_need_room_beside_those_that_are_running() -> None:
+    model = Model(size=100 * MIB)
+    model.add(4, spare=260 * MIB)
+    assert len(model.plan()) == 2
+    model = Model(size=2_000 * MIB)
+    model.add(2, spare=3_000 * MIB)
+    assert [move.kind for move in model.plan()] == [SPLIT]
+    assert model.obstacles()["s2"].endswith("n2 has no room for another 2,000.0 MiB")
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"), [({"down_ms": GIVE_UP_MS + 1}, "n4 is down"), ({"spare": 0}, "the disk of n4 is full")]
+)
+def test_a_move_is_cancelled_if_its_target_fails(fault: dict[str, Any], reason: str) -> None:
+    model = Model()
+    model.add(4)
+    model.plan()
+    model.add(4, **fault)
+    assert not model.plan()
+    assert {move.cancel_reason for move in model.membership.ended_moves} == {reason}
+
+
+def test_a_large_shard_splits_until_it_fits_unless_its_rows_stay_together() -> None:
+    model = Model(shards=1, size=3_000 * MIB)
+    assert [move.kind for move in model.settle()].count(SPLIT) == 3
+    model.change("s4", used_bytes=30_000 * MIB)
+    assert not model.plan()
+    assert model.obstacles()["s4"].endswith("too few shard keys")
+
+
+def test_a_hot_shard_splits_only_if_that_lasts_and_only_while_it_helps() -> None:
+    model = Model()
+    model.change("s1", load=40_000, hot_ms=59_000)
+    assert not model.plan()
+    model.change("s1", hot_ms=61_000, is_divisible=False)
+    assert not model.plan()
+    assert "for one key" in model.obstacles()["s1"]
+    model.change("s1", is_divisible=True)
+    assert 2 <= [move.kind for move in model.settle()].count(SPLIT) <= 5
+    assert max(sum(each.load for each in model.live() if each.voters[0] == node) for node in model.nodes) <= 20_000
+
+
+def test_a_retired_shard_stays_until_its_children_have_stores() -> None:
+    model = Model(shards=1)
+    model.order(SplitShard("s1"))
+    model.settle()
+    model.order(SplitShard("s1"))  # a repeat is no error
+    model.add(4)
+    model.order(MembershipCommand(REMOVE, 3))
+    model.without_store = {("s2", 2), ("s2", 3), ("s2", 4)}
+    model.change("s1", is_expired=True)
+    assert "s1" not in [move.group for move in model.settle()]
+    assert (model.membership.deleted, model.membership.removed) == ({}, ())
+    model.without_store.clear()
+    model.settle()
+    assert (model.membership.deleted, model.membership.removed) == ({1: 7}, (3,))
+
+
+def test_a_node_leaves_only_when_every_leader_knows_that_it_does() -> None:
+    model = Model()
+    model.add(4)
+    model.order(MembershipCommand(REMOVE, 4))
+    for is_informed in (False, True):
+        model.change("s1", is_informed=is_informed)
+        model.plan()
+        assert (4 not in model.nodes) == is_informed
+
+
+@pytest.mark.parametrize(
+    ("order", "reason"),
+    [
+        (MembershipCommand(REMOVE, 2), "without n2, c1 would have no majority: bring back or replace n3 first"),
+        (MoveReplica("s1", 1, 4), "its majority would depend on the new replica, so move the one on n3 first"),
+        (MoveReplica("s1", 3, 4), "that host has a replica"),
+        (MoveReplica("s1", 3, 2), "that node has a replica"),
+        (MoveReplica("s1", 3, 5), "that node has no room"),
+        (MoveReplica("s1", 3, 9), "there is no node n9"),
+        (MoveReplica("s1", 4, 5), "n4 has no replica of s1"),
+        (SplitShard("s1"), "its replica on n3 is down"),
+        (SplitShard("s0"), "only the shards of user tables"),
+        (SplitShard("nonsense"), "there is no group"),
+        (ChangeSettings({"replicas": 0}), "from 1 to 7"),
+        (ChangeSettings({"split_bytes": 5}), "at least"),
+        (ChangeSettings({"speed": 1}), "has no setting"),
+    ],
+)
+def test_an_order_is_refused_with_its_reason(order: Any, reason: str) -> None:
+    model = Model()
+    model.add(3, down_ms=1)
+    model.add(4, host="h1")
+    model.add(5, spare=0)
+    with pytest.raises((BadRequest, NotFound), match=reason):
+        model.order(order)
+
+
+def test_a_shard_is_not_moved_and_split_at_once_and_a_needed_host_is_not_removed() -> None:
+    model = Model()
+    model.add(4, host="h1")
+    for _ in range(2):
+        model.order(MoveReplica("s1", 1, 4))
+        model.order(SplitShard("s2"))
+    for order, reason in (
+        (SplitShard("s1"), "being moved"),
+        (MoveReplica("s2", 1, 4), "being split"),
+        (MembershipCommand(REMOVE, 2), "2 hosts for 3 replicas"),
+    ):
+        with pytest.raises(BadRequest, match=reason):
+            model.order(order)

@@ -1,0 +1,268 @@
+"""The balancer moves and splits the groups of a simulated cluster (docs/architecture/22-balancer.md)."""
+
+from __future__ import annotations
+
+import importlib
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from nodes.core.locality import Locality
+from nodes.core.membership import ADD, REMOVE, Configuration, MembershipCommand, NodeDescriptor
+from nodes.core.snapshot_transfer import SnapshotChunk
+from nodes.replicas.driver import Driver
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from txstore.errors import BadRequest, StoreError
+from txstore.protocol import placement
+from txstore.protocol.placement import ChangeSettings, MoveReplica, PlacementView, SplitShard
+
+ROWS = 40
+TABLE = (
+    "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL, note TEXT)",
+    f"INSERT INTO t (id, n) VALUES {', '.join(f'({id}, 0)' for id in range(ROWS))}",
+)
+
+
+def on_model(test: str) -> None:
+    """Runs a test of the rules alone, as the script of a mutant."""
+    getattr(importlib.import_module("tests.core.test_balancer"), test)()
+
+
+class Operator:
+    """Uses the first node that runs and has not been told to leave."""
+
+    def __init__(self, cluster: LockstepCluster) -> None:
+        self.cluster = cluster
+        self.leaving: list[int] = []
+        self._updates = 0
+
+    @property
+    def driver(self) -> Driver:
+        return next(each for each in self.cluster.drivers() if each.node not in self.leaving)
+
+    def order(self, order: Any) -> Any:
+        driver, responses = self.driver, list[Any]()
+        rpc = driver.gateway.rpc
+        call: Any = rpc.change_nodes if isinstance(order, MembershipCommand) else rpc.placement
+        call(order, 20_000, responses.append)
+        driver.wake()
+        self.cluster.run_until(lambda: responses)
+        if isinstance(responses[0], StoreError):
+            raise responses[0]
+        return responses[0]
+
+    def configure(self, **changes: int) -> None:
+        self.order(ChangeSettings(changes))
+
+    def add(self, *nodes: int) -> None:
+        for node in nodes:
+            self.cluster.add(node)
+            self.order(MembershipCommand(ADD, node, descriptor=NodeDescriptor(node, b"i%d" % node, "", node)))
+
+    def wait_for(self, condition: Callable[[PlacementView], Any]) -> PlacementView:
+        for _ in range(200):
+            view: PlacementView = self.order(None)
+            if condition(view):
+                return view
+            self.cluster.run(500 * MS)
+        raise AssertionError(view)
+
+    def settle(self) -> PlacementView:
+        view = self.wait_for(lambda view: view.is_settled)
+        self.update_and_check_rows()
+        return view
+
+    def update_and_check_rows(self) -> None:
+        client = Client(self.cluster, self.cluster.drivers().index(self.driver) + 1)
+        client.rounds("UPDATE t SET n = n + 1")
+        self._updates += 1
+        assert client.rows("SELECT count(*), sum(n) FROM t", timeout_ms=10_000) == [[ROWS, ROWS * self._updates]]
+
+    def members(self, group: str) -> Any:
+        return self.driver.placement.members(group)
+
+
+@contextmanager
+def operated(**options: int) -> Iterator[tuple[LockstepCluster, Operator]]:
+    with lockstep(*TABLE, rebalance_after_ms=500, **options) as cluster:
+        yield cluster, Operator(cluster)
+
+
+@contextmanager
+def with_spare_node() -> Iterator[tuple[LockstepCluster, Operator]]:
+    with operated() as (cluster, operator):
+        operator.configure(is_paused=True)
+        operator.add(4)
+        yield cluster, operator
+
+
+@pytest.mark.long
+def test_a_joining_node_takes_its_share_and_then_nothing_moves() -> None:
+    with operated(shards=6) as (cluster, operator):
+        cluster.run(30 * SECOND)
+        assert not operator.settle().moves
+        assert cluster.drivers()[0].placement.membership_slot == 0, "a healthy cluster logs nothing"
+        operator.add(4)
+        view = operator.settle()
+        assert all(6 <= node.replicas <= 8 and node.leaders for node in view.nodes), view.nodes
+        cluster.run(20 * SECOND)
+        assert operator.settle().moves == view.moves
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", range(4))
+def test_a_cluster_grows_splits_and_shrinks_while_nodes_crash(seed: int, offset: int) -> None:
+    rng = random.Random(seed + offset)
+    with operated(shards=4) as (cluster, operator):
+
+        def crash_and_settle() -> PlacementView:
+            for _ in range(6):
+                view = operator.wait_for(lambda view: view.is_settled or view.moves[0].state == placement.RUNNING)
+                involved = (view.moves[0].source, view.moves[0].target, operator.driver.leader_of("s0"))
+                cluster.run(rng.randint(0, 600) * MS)
+                cluster.crash(victim := rng.choice([node for node in involved if node]))
+                cluster.run(rng.randint(0, 2_000) * MS)
+                cluster.start(victim)
+            return operator.settle()
+
+        operator.settle()
+        for shard in ("s1", "s2", "s3", "s4"):
+            operator.order(SplitShard(shard))
+        operator.add(4, 5, 6)
+        view = crash_and_settle()
+        assert all(5 <= node.replicas <= 6 and 1 <= node.leaders <= 3 for node in view.nodes), view.nodes
+        operator.leaving = rng.sample(range(1, 7), 3)
+        for node in operator.leaving:
+            operator.order(MembershipCommand(REMOVE, node))
+        view = crash_and_settle()
+        assert [node.replicas for node in view.nodes] == [11] * 3
+
+
+@pytest.mark.long
+def test_the_number_of_replicas_changes_and_they_spread_over_zones() -> None:
+    with operated() as (cluster, operator):
+        cluster.localities |= {node: Locality(f"n{node}", "ab"[node > 3]) for node in range(1, 6)}
+        for node in (1, 2, 3):
+            cluster.crash(node)
+            cluster.start(node)
+        operator.add(4, 5)
+        for replicas in (1, 3, 5, 3):
+            operator.configure(replicas=replicas)
+            for group in operator.settle().groups:
+                assert len(group.voters) == (max(3, replicas) if group.group == "s0" else replicas)
+                assert replicas == 1 or max(group.voters) > 3
+
+
+def test_the_replicas_of_a_dead_node_are_rebuilt_and_it_gets_a_share_again_when_it_returns() -> None:
+    with with_spare_node() as (cluster, operator):
+        cluster.crash(1)
+        operator.configure(is_paused=False, dead_after_s=3)
+        view = operator.settle()
+        assert view.nodes[0].state == placement.DEAD
+        assert all(set(group.voters) == {2, 3, 4} for group in view.groups)
+        cluster.start(1)
+        operator.wait_for(lambda view: view.nodes[0].state == placement.UP)
+        assert operator.settle().nodes[0].replicas >= 3
+
+
+@pytest.mark.long
+def test_a_copy_keeps_its_rate_shows_its_progress_and_is_cancelled_if_its_target_dies() -> None:
+    with operated(chunk_bytes=1_000, compact_entries=2, kept_entries=1) as (cluster, operator):
+        operator.configure(is_paused=True, dead_after_s=2, copy_bytes_per_s=1_000)
+        operator.add(4)
+        operator.order(SplitShard("s1"))
+        operator.settle()
+        operator.order(MoveReplica("s3", 3, 4))
+        cluster.run(8 * SECOND)
+        move = operator.order(None).moves[0]
+        assert move.phase == "copying to n4"
+        assert 0 < move.copied_bytes <= 9_000 < move.total_bytes
+        cluster.crash(4)
+        move = operator.settle().moves[0]
+        assert (move.state, move.phase) == (placement.CANCELLED, "n4 is down")
+        cluster.run_until(lambda: set(operator.members("s3").all) == {1, 2, 3})
+
+
+def test_a_learner_without_a_store_is_not_promoted() -> None:
+    with with_spare_node() as (cluster, operator):
+        operator.order(SplitShard("s1"))
+        operator.settle()
+        cluster.dropped = (SnapshotChunk,)
+        operator.order(MoveReplica("s3", 1, 4))
+        cluster.run(3 * SECOND)
+        assert operator.members("s3").learners == (4,)
+        cluster.dropped = ()
+        assert operator.settle().moves[0].state == placement.DONE
+
+
+@pytest.mark.long
+def test_a_move_that_a_split_has_overtaken_leaves_the_retired_shard_alone() -> None:
+    with with_spare_node() as (cluster, operator):
+        leader = cluster.leader_of("s1")
+        with patch.object(leader.driver.mover, "tick"):
+            operator.order(MoveReplica("s1", 3, 4))
+            cluster.leader_of("s0").driver.balancer.tick = lambda: None
+            cluster.split("s1")
+        cluster.run(2 * SECOND)
+        assert operator.members("s1").all == (2, 3, 1)
+        del cluster.leader_of("s0").driver.balancer.tick
+        assert operator.settle().moves[0].phase == "the shard has split"
+
+
+@pytest.mark.long
+def test_a_leader_with_an_older_membership_does_not_undo_a_move() -> None:
+    with with_spare_node() as (cluster, operator):
+        known = cluster.leader_of("s1").driver.placement
+        older = Configuration(known.membership_slot, known.members("s0"))
+        operator.order(MoveReplica("s1", 3, 4))
+        cluster.crash(4)
+        cluster.run_until(lambda: operator.members("s1").learners)
+        update = known.update_members
+        known.update_members = lambda group, config: group == "s0" or update(group, config)
+        known._configs["s0"] = older
+        cluster.run(3 * SECOND)
+        assert operator.members("s1").learners == (4,)
+
+
+@pytest.mark.long
+def test_a_removal_that_would_cost_the_majority_is_refused() -> None:
+    with operated() as (cluster, operator):
+        cluster.crash(3)
+        with pytest.raises(BadRequest, match="would have no majority"):
+            operator.order(MembershipCommand(REMOVE, 2, allow_fewer=True))
+        operator.order(MembershipCommand(REMOVE, 3, allow_fewer=True))
+        assert [node.node for node in operator.settle().nodes] == [1, 2]
+
+
+@pytest.mark.long
+def test_large_shards_split_and_the_retired_ones_are_deleted() -> None:
+    kept = dict.fromkeys(("history_kept_ms", "outcomes_kept_ms", "txn_age_max_ms"), 5_000)
+    with operated(watermark_every_ms=500, **kept) as (cluster, operator):
+        Client(cluster, 1).rounds("UPDATE t SET note = $1", "x" * 20_000)
+        operator.configure(split_bytes=300_000)
+        operator.wait_for(lambda view: any(group.is_retired for group in view.groups))
+        view = operator.wait_for(lambda view: view.is_settled and not any(group.is_retired for group in view.groups))
+        assert all(0 < group.used_bytes <= 300_000 for group in view.groups if group.slots)
+        operator.update_and_check_rows()
+        assert all(len(driver.groups) == len(view.groups) for driver in cluster.drivers())
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("keys", [1, ROWS])
+def test_a_hot_shard_splits_unless_one_key_makes_it_hot(keys: int) -> None:
+    with operated(shards=1) as (cluster, operator):
+        operator.configure(split_load=10, split_load_after_s=2)
+        update = partial(Client(cluster, 1).rounds, "UPDATE t SET note = '' WHERE id = $1")
+        for count in range(300):
+            update(count % keys)
+            cluster.run(40 * MS)
+        view = operator.order(None)
+        assert any(move.kind == placement.SPLIT for move in view.moves) == (keys > 1)
+        assert any("for one key" in each.message for each in view.obstacles) == (keys == 1)
