@@ -10,10 +10,11 @@ from random import Random
 from typing import Any, NamedTuple
 
 from benchmarks import processes, store
-from benchmarks.capacity.workloads import BALANCE, SHARDS_PER_NODE, WORKLOADS
+from benchmarks.capacity.workloads import BALANCE, CONSTANTS, SHARDS_PER_NODE, WORKLOADS
 from benchmarks.loadgen import LoadGenerator
 from nodes.runtime.clients import MAX_NODES_WITH_HINT
 from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.waiting import eventually
 from txstore.client import Cluster
 
 ROWS = 20_000
@@ -31,10 +32,13 @@ class CpuCost(NamedTuple):
 def measure(nodes: int, workloads: Iterable[str], clients: int, seconds: float) -> Iterator[CpuCost]:
     with (
         tempfile.TemporaryDirectory(prefix="txstore-capacity-") as directory,
-        running_cluster(Path(directory) / "data", nodes=nodes, shards=SHARDS_PER_NODE * nodes) as cluster,
+        running_cluster(Path(directory) / "data", CONSTANTS, nodes=nodes, shards=SHARDS_PER_NODE * nodes) as cluster,
     ):
         with cluster.client() as client:
             store.fill(client, ROWS, BALANCE)
+        with cluster.operator() as operator:
+            eventually(lambda: operator.placement().is_settled)
+            operator.configure_balancer(is_paused=True)
         for workload in workloads:
             for node in cluster.node_ids:  # each gateway plans the statements once
                 with cluster.client(node) as client:

@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import NamedTuple
 
-from benchmarks.capacity.workloads import BALANCE, SHARDS_PER_NODE, WORKLOADS
+from benchmarks.capacity.workloads import BALANCE, CONSTANTS, SHARDS_PER_NODE, WORKLOADS
 from benchmarks.store import TABLE
 from nodes.constants import Constants
 from nodes.messages import peer_codec
@@ -20,6 +20,7 @@ from nodes.replicas.driver import Driver
 from tests.sim.env.cluster import SimCluster
 from tests.sim.env.timeline import MS, SECOND
 from txstore.errors import StoreError
+from txstore.protocol.placement import ChangeSettings, PlacementView
 from txstore.protocol.requests import Reply, Request, Statement
 
 SEED = 7
@@ -37,13 +38,25 @@ class CountingCluster(SimCluster):
     def __init__(self, nodes: int) -> None:
         self.counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
         numbers = tuple(range(1, nodes + 1))
-        super().__init__(SEED, SHARDS_PER_NODE * nodes, lambda process: None, constants=Constants(), initial=numbers)
+        super().__init__(
+            SEED, SHARDS_PER_NODE * nodes, lambda process: None, constants=Constants(**CONSTANTS), initial=numbers
+        )
 
     def post(self, delay: int, sender: int, peer: int, data: bytes, label: str = "") -> None:
         kinds = [type(message).__name__ for _, message in peer_codec.decode(data)]
         self.counts[sender].update(kinds)
         self.counts[peer].update(kinds)
         super().post(delay, sender, peer, data, label)
+
+    def settle(self) -> None:
+        """Runs until the balancer has nothing left to do, and then pauses it."""
+        views: list[PlacementView | StoreError] = []
+        while not any(isinstance(each, PlacementView) and each.is_settled for each in views):
+            assert len(views) < 100, f"the balancer does not come to rest: {views[-1]}"
+            self.drivers()[0].gateway.rpc.placement(None, 10_000, views.append)
+            self.run(SECOND)
+        self.drivers()[0].gateway.rpc.placement(ChangeSettings({"is_paused": True}), 10_000, views.append)
+        self.run(SECOND)
 
     def serve(self, requests: list[Request], gateways: list[Driver]) -> None:
         """Runs the requests, one at a time for each entry of `gateways`. Raises the error of any of them."""
@@ -69,7 +82,7 @@ class CountingCluster(SimCluster):
 def measure(nodes: int, workloads: Iterable[str], count: int) -> Iterator[MessageCost]:
     rows, rng = ROWS_PER_NODE * nodes, Random(SEED)
     with closing(CountingCluster(nodes)) as cluster:
-        cluster.run(SECOND)
+        cluster.settle()
         drivers = cluster.drivers()
         fill = f"INSERT INTO accounts SELECT n, {BALANCE} FROM generate_series(1, {rows}) n"
         cluster.serve([Request([Statement(sql)]) for sql in (TABLE, fill)], drivers[:1])

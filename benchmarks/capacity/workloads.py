@@ -9,6 +9,7 @@ from benchmarks.store import transfer
 from txstore.protocol.requests import Request, Statement
 
 SHARDS_PER_NODE = 2
+CONSTANTS = {"rebalance_after_ms": 1_000}  # the balancer comes to rest before the measurement
 BALANCE = 1_000
 UPDATE = "UPDATE accounts SET balance = balance + 1 WHERE id = $1"
 READ = "SELECT balance FROM accounts WHERE id = $1"

@@ -144,7 +144,7 @@ class Balancer:
         down_ms = 0 if node in self._up else max(1, silent_ticks * TICK_MS)
         if report is None:
             return NodeState(Locality(""), 0, down_ms)
-        return NodeState(report.locality, report.spare_bytes, down_ms)
+        return NodeState(report.locality, report.spare_bytes, down_ms, report.has_clients and not down_ms)
 
     def _group_state(self, name: str, config: Configuration, lead: tuple[int, LeaderReport] | None) -> GroupState:
         """A group's size is the largest among its voters, so that it does not change with the leader."""

@@ -599,7 +599,6 @@ class Driver:
         self.events = EventLog(node, boot, env.monotonic_ms)
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self)
-        self.reporter = Reporter(self, self.placement, self.disk, boot)
         self.balancer = Balancer(self, self.placement)
         self.mover = Mover(self, self.placement)
         self.groups: dict[int, Group] = {}
@@ -616,6 +615,7 @@ class Driver:
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
+        self.reporter = Reporter(self, self.placement, self.disk, self.gateway, boot)
         self.recovery_points = RecoveryPoints(self, initial_members)
         self.compaction = Compaction(self, node_records, list(boundaries))
 

@@ -7,6 +7,7 @@ from nodes.core.balancer.messages import LeaderReport, NodeReport
 from nodes.core.engine import StoreBlocked
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.participant.state_machine import Shard
+from nodes.gateway.gateway import Gateway
 from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.placement import Placement
@@ -14,16 +15,20 @@ from txstore.errors import ReplicaStopped
 
 REPORT_TICKS = 40
 CHECK_TICKS = 4
+NOTICE_TICKS = 1_000 // TICK_MS  # after this, busy clients have heard that their node is leaving
+DRAIN_TICKS = 60_000 // TICK_MS  # a leaving node waits this long at most for the work that they had begun
 
 
 class Reporter:
     """Reports every REPORT_TICKS, and sooner when the balancer may be waiting for a change."""
 
-    def __init__(self, driver: LocalNode, placement: Placement, disk: DiskMonitor, boot: int) -> None:
+    def __init__(self, driver: LocalNode, placement: Placement, disk: DiskMonitor, gateway: Gateway, boot: int) -> None:
         self._driver = driver
         self._placement = placement
         self._disk = disk
+        self._gateway = gateway
         self._boot = boot
+        self._staying_at = 0  # the last tick at which this node was not leaving
         self._sent_at = 0
         self._reported = (0, 0, 0)
 
@@ -31,6 +36,8 @@ class Reporter:
         driver, placement = self._driver, self._placement
         if driver.now % CHECK_TICKS:
             return
+        if driver.node not in placement.membership.leaving:
+            self._staying_at = driver.now
         version = (driver.router.leader_of(SYSTEM_SHARD), placement.membership_slot, placement.announced_count)
         if version[0] and (version != self._reported or driver.now % REPORT_TICKS == 0):
             driver.to_leader(SYSTEM_SHARD, self._report())
@@ -54,7 +61,16 @@ class Reporter:
         free = driver.journal.free_bytes()
         spare = 0 if self._disk.write_error else max(0, free - self._disk.low_bytes)
         slot = self._placement.membership_slot
-        return NodeReport((self._boot, driver.now), driver.locality, free, spare, slot, stores, leads)
+        return NodeReport(
+            (self._boot, driver.now), driver.locality, free, spare, slot, stores, leads, self._has_clients()
+        )
+
+    def _has_clients(self) -> bool:
+        """Later work does not count, because a client that knows no other node never stops."""
+        begun = [each.begun_at for each in self._gateway.requests]
+        begun += [each.begun_at for each in self._gateway.interactive.open.values()]
+        is_in_time = self._driver.now < self._staying_at + DRAIN_TICKS
+        return is_in_time and any(tick <= self._staying_at + NOTICE_TICKS for tick in begun)
 
     def _of_leader(self, group: Replica, load: int) -> LeaderReport:
         copies = group.transfer.progress().values()

@@ -99,7 +99,8 @@ def initial_placement(nodes: int, shards: int, replicas: int) -> dict[str, tuple
         places = [(start + i) % planned + 1 for i in range(count)]
         return tuple(node for node in places if node <= nodes)
 
-    groups = {f"c{i + 1}": ring(i, replicas) for i in range(min(3, planned))}
+    stride = max(1, nodes // 3)  # keeps the coordinator groups apart; existing data relies on 1 for up to five nodes
+    groups = {f"c{i + 1}": ring(i * stride, replicas) for i in range(min(3, planned))}
     groups["s0"] = ring(0, min(nodes, 5))
     groups.update({f"s{i}": ring(i, replicas) for i in range(1, shards + 1)})
     return groups

@@ -25,6 +25,14 @@ def test_three_nodes_and_three_shards_share_the_preferred_leaders() -> None:
     }
 
 
+def test_coordinator_groups_share_no_node_of_nine_and_stay_where_they_were_on_five() -> None:
+    def coordinators(nodes: int) -> list[tuple[int, ...]]:
+        return [initial_placement(nodes, 1, 3)[group] for group in ("c1", "c2", "c3")]
+
+    assert coordinators(9) == [(1, 2, 3), (4, 5, 6), (7, 8, 9)]
+    assert coordinators(5) == [(1, 2, 3), (2, 3, 4), (3, 4, 5)]
+
+
 def test_one_node_has_one_coordinator_group() -> None:
     assert initial_placement(1, 2, 1) == {"c1": (1,), "s0": (1,), "s1": (1,), "s2": (1,)}
 

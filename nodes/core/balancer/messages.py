@@ -24,7 +24,8 @@ class LeaderReport(msgspec.Struct, array_like=True, frozen=True):
 
 class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
     """`stores` has the used bytes of each running replica that has a store. The node can use `spare_bytes` more before
-    it refuses writes. It knows the membership up to `membership_slot` of `s0`."""
+    it refuses writes. It knows the membership up to `membership_slot` of `s0`. While it `has_clients`, its
+    removal would abort their work."""
 
     sent_at: tuple[int, int]  # (boot, tick)
     locality: Locality
@@ -33,3 +34,4 @@ class NodeReport(msgspec.Struct, array_like=True, frozen=True, tag=248):
     membership_slot: int
     stores: dict[str, int]
     leads: dict[str, LeaderReport]
+    has_clients: bool = False

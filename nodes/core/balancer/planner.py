@@ -52,7 +52,7 @@ def advance(state: ClusterState) -> Members:
         membership = begin(membership, move, state.clock_ms)
     members = replace(state.groups[SYSTEM_SHARD].members, membership=membership)
     for node in state.membership.leaving:
-        if _is_drained(state, node):
+        if _is_drained(state, node) and not state.nodes[node].has_clients:
             members = remove_from_cluster(members, node)
     return members
 

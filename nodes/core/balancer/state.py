@@ -26,6 +26,7 @@ class NodeState(msgspec.Struct, frozen=True):
     locality: Locality
     spare_bytes: int = 0
     down_ms: int = 0
+    has_clients: bool = False
 
 
 class GroupState(msgspec.Struct, frozen=True):

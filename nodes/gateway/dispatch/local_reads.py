@@ -22,7 +22,7 @@ from nodes.core.txn.messages import ReadIndexRequest, ReadIndexResponse
 from nodes.gateway.base.host import GatewayHost
 from nodes.sql.schema import Fragment
 
-MAX_SHARDS = 16  # with more local replicas, most requests would concern shards that the statement never reads
+MAX_SHARDS = 16  # with more shards, most requests would concern shards that the statement never reads
 
 
 class ReadIndex(NamedTuple):
@@ -53,6 +53,8 @@ class LocalReads:
 
     def prefetch(self, ts: int) -> None:
         """Requests read indexes for `ts`. All calls in one turn of the event loop share the messages."""
+        if len(self._host.shards.live) > MAX_SHARDS:
+            return
         if not self._queued_ts:
             self._host.env.call_soon(self._request)
         self._queued_ts = max(self._queued_ts, ts)
@@ -60,8 +62,7 @@ class LocalReads:
     def _request(self) -> None:
         host, ts = self._host, self._queued_ts
         self._queued_ts = 0
-        shards = [shard for shard in host.shards.names if host.applied_slot(shard) >= 0]
-        for shard in shards if len(shards) <= MAX_SHARDS else ():
+        for shard in [shard for shard in host.shards.names if host.applied_slot(shard) >= 0]:
             if host.to_leader(shard, ReadIndexRequest(host.node, ts, host.epoch_of(shard))):
                 self._requested[shard] = ts
 

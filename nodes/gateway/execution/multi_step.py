@@ -48,7 +48,9 @@ async def attempt_in_steps(
         try:
             await work(access)
             if not session.shards:  # a commit needs a participant
-                await across_splits(gateway.host, lambda: access.run({gateway.host.shards.names[0]: [NO_OP]}, deadline))
+                await across_splits(
+                    gateway.host, lambda: access.run({gateway.statements.any_shard(): [NO_OP]}, deadline)
+                )
         except StoreError as error:
             return Refused(txn, commit_group, FAILED, error=error.info)
         except StalePlan as stale:

@@ -147,7 +147,7 @@ class ShardReads:
                 if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
                     self.touched[each.tables[0][0], shard] = each
         if self._unvalidated:
-            shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.shards.names[0]
+            shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
             check = plan_check(self._unvalidated, self.absent)
             parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
             found = {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}

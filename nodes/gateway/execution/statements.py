@@ -40,7 +40,7 @@ from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
 from txstore.errors import StoreError, Unavailable, internal_error
-from txstore.protocol import applications
+from txstore.protocol import applications, ids
 from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Results, Statement
 
@@ -126,7 +126,15 @@ class StatementProcessor:
             check_reserved_table(bound.reserved_table, user)
             if statements[at].lacks:
                 _check_rights(bound, statements[at].lacks)
+            if bound.reads_only and len(bound.fragments) == 1:
+                self._spread(bound)
         return found.bounds
+
+    def _spread(self, bound: BoundStatement) -> None:
+        """A SELECT without a table, such as a pool's `SELECT 1`, is bound to the first shard. Any other will do."""
+        ((shard, fragment),) = bound.fragments.items()
+        if shard and not fragment.tables:
+            bound.fragments = {ids.group_code(self.any_shard()): fragment}
 
     def _access_level(self, statements: list[Statement], user: int) -> int:
         try:
@@ -167,6 +175,11 @@ class StatementProcessor:
     @property
     def shards(self) -> ShardMap:
         return self._host.shards
+
+    def any_shard(self) -> str:
+        """Returns the shard for work that any shard could do. The gateways use different ones."""
+        live = self._host.shards.live
+        return f"s{live[(self._host.node - 1) % len(live)]}"
 
     def clock_us(self) -> int:
         return self._host.env.clock_us()

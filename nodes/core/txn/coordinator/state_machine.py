@@ -56,6 +56,7 @@ from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, UNDECIDED
 RESERVATION_MS = 3_000
 RESEND_TICKS = 20
 DONE_BATCH = 512
+MAX_ORACLE_ROUNDS = 2  # at once; with only one, a request would wait for two rounds even under a light load
 
 
 class CoordinatorLeadership:
@@ -73,6 +74,8 @@ class CoordinatorLeadership:
         self.done: list[bytes] = []
         self.keys = IdempotencyKeys(state, host)
         self.deadlocks = DeadlockDetector(host, first_round=state.epoch << 24)
+        self.unconfirmed: list[TimestampRequest] = []  # these wait for the next quorum round
+        self.rounds = 0
         self.deferred: list[Callable[[], bool]] = []  # jobs that wait for a reservation; each returns True once served
 
 
@@ -358,17 +361,32 @@ class Coordinator:
     def _on_timestamp_request(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> None:
         if not self.has_oracle:
             return
-        serve = partial(self._serve_timestamps, leadership, message)
+        if self.host.is_confirmed_by(message.node, message.epoch):
+            self._grant(leadership, message)
+        else:
+            leadership.unconfirmed.append(message)
+            self._confirm(leadership)
+
+    def _confirm(self, leadership: CoordinatorLeadership) -> None:
+        """Begins one quorum round for all waiting requests, unless MAX_ORACLE_ROUNDS are running."""
+        if not leadership.unconfirmed or leadership.rounds >= MAX_ORACLE_ROUNDS:
+            return
+        requests, leadership.unconfirmed = leadership.unconfirmed, []
+        leadership.rounds += 1
 
         def callback(confirmed: bool) -> None:
+            leadership.rounds -= 1
             # A leader that was deposed before the request was sent never answers.
-            if confirmed and self.leadership is leadership and not serve():
-                self._defer(leadership, serve)
+            if confirmed and self.leadership is leadership:
+                for request in requests:
+                    self._grant(leadership, request)
+                self._confirm(leadership)
 
-        if self.host.is_confirmed_by(message.node, message.epoch):
-            callback(True)
-        else:
-            self.host.read_index(callback, is_read=False)
+        self.host.read_index(callback, is_read=False)
+
+    def _grant(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> None:
+        if not self._serve_timestamps(leadership, message):
+            self._defer(leadership, partial(self._serve_timestamps, leadership, message))
 
     def _serve_timestamps(self, leadership: CoordinatorLeadership, message: TimestampRequest) -> bool:
         """Sends the timestamps, or returns False if the reservation is used up."""
