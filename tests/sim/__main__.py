@@ -1,10 +1,11 @@
 """Runs the simulator, and exits with 1 if a seed fails.
 
-`python -m tests.sim --seeds N [--first F] [--profile P]` runs many seeds.
+`python -m tests.sim --seeds N [--first F] [--profile P] [--growth]` runs many seeds.
 `python -m tests.sim --seed S [--profile P] [--without NUMBERS] [--trace]` runs one, optionally without some events.
 
 The seeds are consecutive, and start at F or 0. A tenth as many are added that spill (spills.py), as many with
-deferred checks (shop/traffic.py), and a few with the profile "shop".
+deferred checks (shop/traffic.py), a few with the profile "shop", and half as many in which shards split and move
+(growth.py). With --growth, all N seeds are of that kind, and F counts from the first of them.
 Each failure is printed with the command that replays it. The first failure of each invariant is shrunk,
 and its last steps are charted. A table then shows how often each important branch was reached (coverage.py). With at
 least MIN_COVERAGE_SEEDS seeds and no --profile, a branch that was never reached also counts as a failure.
@@ -28,7 +29,7 @@ from tests.sim.shrink import MAX_RUNS
 from tests.sim.simulation import simulate
 from tests.sim.tracing.chart import chart
 from tests.sim.tracing.recorder import Recorder
-from tests.sim.workloads import spills
+from tests.sim.workloads import growth, spills
 
 PROCESSES = 2
 MIN_COVERAGE_SEEDS = 200
@@ -43,7 +44,9 @@ def seeds_from(first: int, count: int, profile: str = "") -> list[int]:
     plain = range(first, first + count)
     shop = [] if profile else [BUSY_SEEDS[seed] for seed in plain[::SHOP_EVERY]]
     tenth = slice(first, first + count // 10)
-    return list(dict.fromkeys([*plain, *spills.SEEDS[tenth], *NOTE_SEEDS[tenth], *shop]))
+    return list(
+        dict.fromkeys([*plain, *spills.SEEDS[tenth], *NOTE_SEEDS[tenth], *shop, *growth.SEEDS[first:][: count // 2]])
+    )
 
 
 def _replay(arguments: argparse.Namespace) -> int:
@@ -70,6 +73,8 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=200)
     parser.add_argument("--seed", type=int, help="replay this seed")
     parser.add_argument("--first", type=int, default=0, help="the first of the consecutive seeds")
+    parser.add_argument("--growth", action="store_true", help="only seeds in which shards split and move")
+    parser.add_argument("--processes", type=int, default=PROCESSES)
     parser.add_argument("--profile", choices=sorted(PROFILES), default="")
     parser.add_argument(
         "--without", type=parse_event_ids, default=frozenset(), metavar="3,7.1-7.4", help="events to skip"
@@ -79,12 +84,14 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.seed is not None:
         return _replay(arguments)
-    tasks = [(seed, arguments.profile) for seed in seeds_from(arguments.first, arguments.seeds, arguments.profile)]
+    first, count = arguments.first, arguments.seeds
+    seeds = growth.SEEDS[first:][:count] if arguments.growth else seeds_from(first, count, arguments.profile)
+    tasks = [(seed, arguments.profile) for seed in seeds]
     began = time.monotonic()
     failed: list[Report] = []
     committed = 0
     reached: Counter[str] = Counter()
-    with multiprocessing.Pool(PROCESSES) as pool:
+    with multiprocessing.Pool(arguments.processes) as pool:
         for report in pool.imap_unordered(_run_seed, tasks):
             committed += report.committed
             reached += report.reached

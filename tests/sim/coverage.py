@@ -25,22 +25,25 @@ from nodes.core.snapshot_transfer import RESEND_TICKS, SnapshotChunk, SnapshotRe
 from nodes.core.txn.coordinator.idempotency import IdempotencyKeys
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.gateway.attempt import DECIDING, EXECUTING, Attempt
-from nodes.core.txn.messages import CONFIRM, WOUNDED
+from nodes.core.txn.messages import CONFIRM, WOUNDED, Execute
+from nodes.core.txn.participant.draining import Drain
 from nodes.core.txn.participant.execution import EndTxnBatcher, Participant
 from nodes.core.txn.participant.recovery import FIRST_REQUEST_TICKS, InDoubtResolver
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.snapshot_reads import LeaderReads, LocalReader
 from nodes.core.txn.participant.spilling import Spiller
-from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.participant.state import Flush, ShardState
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.gateway.dispatch.follower_reads import ClosedTimestamps, FollowerRead
 from nodes.gateway.dispatch.local_reads import LocalReads
 from nodes.gateway.dispatch.reads import LeaderRead
+from nodes.gateway.execution.shard_reads import TablePages
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.messages import GatewayStatusResponse, LogReset, decode_record
+from nodes.replicas import tombstones
 from nodes.replicas.compaction import Compaction
 from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.driver import Driver, Group
@@ -48,6 +51,7 @@ from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.placement import Placement
 from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
+from nodes.replicas.splitter import Splitter
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.requests import ABORTED, ACTIVE, COMMITTED
 
@@ -217,7 +221,27 @@ SHOP = (
     "violation confirmed: foreign key",
     "violation confirmed: deferred foreign key",
 )
-CATEGORIES = LOGS + TRANSACTIONS + DISK + CHECKS + SHOP
+GROWTH = (
+    "store of a child built",
+    "store of a grandchild built",
+    "store of a new child received",
+    "split caught up with rows",
+    "split copied beside spills",
+    "stores of a split not built",
+    "transaction held by a drain",
+    "read held by a drain",
+    "pause of a drain in vain",
+    "transactions aborted by a drain",
+    "transaction refused by a retired shard",
+    "read refused by a retired shard",
+    "snapshot read at a retired shard",
+    "backfill continued on the children",
+    "retired shard deleted",
+    "message for a deleted shard",
+    "replica of a retired shard moved",
+    "former member added again",
+)
+CATEGORIES = LOGS + TRANSACTIONS + DISK + CHECKS + SHOP + GROWTH
 
 counted: Counter[str] = Counter()
 """The counts of the current or the last run."""
@@ -256,7 +280,7 @@ def counting() -> Iterator[Counter[str]]:
             setattr(owner, method, original)
 
 
-def _before(owner: type, method: str) -> Callable[[Probe], Probe]:
+def _before(owner: Any, method: str) -> Callable[[Probe], Probe]:
     """Registers `probe(self, *arguments)`, which runs before the method and yields the call's categories."""
 
     def wrap(probe: Probe) -> Probe:
@@ -313,6 +337,8 @@ _before(Placement, "_leave")(lambda self, group, slot: iter(["replica removed"])
 @_before(Placement, "reconfigure")
 def _changes(self: Placement, group: Group, members: Any) -> Iterator[str]:
     yield from _if(len(members.voters) > len(group.configuration.members.voters), "learner made a voter")
+    yield from _if(set(members.all) & set(group.configuration.members.former), "former member added again")
+    yield from _if(members.split, "replica of a retired shard moved")
 
 
 @_before(PrepareRound, "prepares")
@@ -328,6 +354,11 @@ _before(Group, "compact")(lambda self, slot: iter(["log compacted"]))
 
 @_before(SnapshotTransfer, "_swap_store")
 def _installs_snapshot(self: SnapshotTransfer, store: Any, epoch: int) -> Iterator[str]:
+    if self.group.is_new_child:
+        shards = self.group.driver.shards
+        yield "store of a new child received" if epoch else "store of a child built"
+        yield from _if(not epoch and shards.parent_of(self.group.code) > shards.initial, "store of a grandchild built")
+        return
     yield "snapshot installed"
     yield from _if(self.group.log.needs_snapshot, "snapshot installed over a corrupt store")
 
@@ -561,6 +592,40 @@ def _settles(self: Spiller, active: Any, keep: int, callback: Any) -> Iterator[s
 def _abandons(self: Spiller, txn: bytes) -> Iterator[str]:
     yield from _if(txn in self._state.spilled, "spills undone after an abort")
     yield from _if(self.is_busy_with(txn), "transaction ended while it spilled")
+
+
+# -- splits
+
+_before(Flush, "write_rows")(lambda self, engine: _if(self.buffer.image_count, "split caught up with rows"))
+_before(Splitter, "_on_copied")(lambda self, build, *rest: _if(build.shard.state.spilled, "split copied beside spills"))
+_before(Splitter, "_fail")(lambda self, reason: iter(["stores of a split not built"]))
+_before(Drain, "_end_pause")(lambda self: _if(self.is_requested, "pause of a drain in vain"))
+_before(Drain, "_abort_all")(lambda self: iter(["transactions aborted by a drain"]))
+_before(Placement, "_delete")(lambda self, code: iter(["retired shard deleted"]))
+_before(tombstones, "answer")(lambda *arguments: iter(["message for a deleted shard"]))
+
+
+@_after(Drain, "holds")
+def _holds(self: Drain, result: bool, message: Any) -> Iterator[str]:
+    yield from _if(result, "transaction held by a drain" if isinstance(message, Execute) else "read held by a drain")
+
+
+@_before(Participant, "on_execute")
+def _arrives(self: Participant, message: Execute) -> Iterator[str]:
+    yield from _if(self.state.split, "transaction refused by a retired shard")
+
+
+@_before(LeaderReads, "on_read")
+def _read_arrives(self: LeaderReads, message: Any) -> Iterator[str]:
+    if (split := self.participant.state.split) is not None:
+        yield "snapshot read at a retired shard" if 0 < message.ts <= split.ts else "read refused by a retired shard"
+
+
+@_before(TablePages, "follow_splits")
+def _follows(self: TablePages, shards: Any) -> Iterator[str]:
+    yield from _if(
+        any(self._remaining.get(f"s{each}") for each in shards.retired), "backfill continued on the children"
+    )
 
 
 def table(total: Counter[str]) -> list[str]:

@@ -15,13 +15,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from nodes.sql import keys
 from nodes.storage.reserve import LOW_BYTES
 from tests.sim.env.cluster import SimCluster, SimNode
 from tests.sim.env.disk import SimDisk
 from tests.sim.env.journal import draw_flip, draw_segment
 from tests.sim.env.timeline import SECOND
 from tests.sim.schedule import Schedule
-from tests.sim.workloads.operations import ACCOUNTS, Steps, shard_of
+from tests.sim.workloads.operations import ACCOUNTS, Steps
 from txstore.protocol import ids
 
 # The weight of each fault in each profile. "none" does nothing.
@@ -67,6 +68,10 @@ MESSAGES = (
     "SequenceRequest", "SequenceResponse",
 )  # fmt: skip
 
+GROWTH_MESSAGES = (
+    "MembersAnnouncement", "MembersAnnouncement", "TimestampResponse", "Refused", "Appended", "SnapshotChunk",
+    "NodeReport", "StoreReady",
+)  # fmt: skip
 CONSENSUS_MESSAGES = ("RequestVote", "Vote", "Append", "Appended", "Prepare", "Promise", "Accept", "Accepted")
 
 FAULT_PHASE = 10 * SECOND
@@ -98,6 +103,7 @@ class FaultInjector:
         self.plan_stale, self.begin_reader = plan_stale, begin_reader
         self.schedule = schedule
         self.rng = schedule.rng
+        self.profile = profile
         self.is_healed = False
         self._damaged: set[str] = set()  # groups
         self._plan(PROFILES[profile])
@@ -131,9 +137,16 @@ class FaultInjector:
     def _random_node(self) -> int:
         return self.rng.choice(self.cluster.members())
 
+    def _group(self, *names: str) -> str:
+        """Draws one of the groups. A shard that has split usually stands for one of its descendants."""
+        code, shards = ids.group_code(self.rng.choice(names)), self.cluster.shards()
+        while code in shards.retired and self.rng.random() < 0.8:
+            code = self.rng.choice(shards.children_of(code))
+        return ids.group_name(code)
+
     def _leader(self) -> int:
         """Returns the leader of a random group, with extra weight on `c1`."""
-        return self._leader_of(self.rng.choice(("c1", "c1", "s0", "s1", "s2", "s3"))) or self._random_node()
+        return self._leader_of(self._group("c1", "c1", "s0", "s1", "s2", "s3")) or self._random_node()
 
     def _leader_of(self, group: str) -> int:
         """Returns the node that serves the group, or 0 if there is none."""
@@ -276,7 +289,7 @@ class FaultInjector:
             self.cluster.crash(number)
             self._later(seconds, seconds, lambda: self.cluster.start(number))
         else:
-            codes = [ids.group_code(group) for group in self.cluster.initial_groups()]
+            codes = [*map(ids.group_code, self.cluster.initial_groups()), *self.cluster.shards().live]
             cut = [(other, number, code) for other in others for code in codes]
             self.cluster.network_faults.cut_logs.update(cut)
             self._later(seconds, seconds, lambda: self.cluster.network_faults.cut_logs.difference_update(cut))
@@ -292,10 +305,9 @@ class FaultInjector:
 
     def stale(self) -> None:
         """Isolates a shard's leader. Its node's clients keep reading an account that others change elsewhere."""
-        shards = self.cluster.cluster_identity.shards
-        shard = self.rng.randint(1, shards)
+        shard = self.rng.choice(self.cluster.shards().live)
         leader = self._leader_of(f"s{shard}")
-        local_accounts = [account for account in range(ACCOUNTS) if shard_of(account, shards) == shard]
+        local_accounts = self._accounts_on(shard)
         if not leader or not local_accounts:
             return
         seconds = self.rng.uniform(1, 4)
@@ -312,6 +324,10 @@ class FaultInjector:
         for _ in range(self.rng.randint(3, 8)):
             self._submit_later(0.1, seconds, lambda: (leader, [("read", [account])]))
 
+    def _accounts_on(self, shard: int) -> list[int]:
+        slots = self.cluster.shards().slots_of(shard)
+        return [account for account in range(ACCOUNTS) if keys.shard_slot(["BIGINT"], [account]) in slots]
+
     def stale_coordinator(self) -> None:
         """Isolates a coordinator's leader, and asks its node about keys that were bound elsewhere."""
         commit_group = self.rng.choice(("c1", "c2", "c3"))
@@ -327,7 +343,7 @@ class FaultInjector:
 
     def depose_leaders(self) -> None:
         """Cuts off successive leaders of a busy group, some as soon as they are elected."""
-        group = self.rng.choice(("c1", "c1", "c1", "s1", "s2"))
+        group = self._group("c1", "c1", "c1", "s1", "s2")
         self._depose(group, 0, self.rng.randint(2, 4), tries=1)
 
     def _depose(self, group: str, epoch: int, remaining: int, tries: int = 500) -> None:
@@ -355,7 +371,7 @@ class FaultInjector:
 
     def transfer_leadership(self) -> None:
         """Makes a busy leader hand its group over to another node, which often misses the message."""
-        group = self.rng.choice(("c1", "s0", "s1", "s2"))
+        group = self._group("c1", "s0", "s1", "s2")
         leader = self._leader_of(group)
         process = self.cluster.nodes[leader].process if leader else None
         if process is None:
@@ -389,7 +405,7 @@ class FaultInjector:
 
     def dueling_candidates(self) -> None:
         """Crashes the leader, and again when it votes, while two candidates that cannot reach each other compete."""
-        group = self.rng.choice(("c1", "s0", "s1", "s2"))
+        group = self._group("c1", "s0", "s1", "s2")
         voter = self._leader_of(group)
         if not voter:
             return
@@ -416,6 +432,37 @@ class FaultInjector:
 
     def crash_in_log(self) -> None:
         self.cluster.network_faults.crash_at = {self.rng.choice(CONSENSUS_MESSAGES): 0.02}
+
+    # -- faults at the steps of splits and moves (workloads/growth.py)
+
+    def disturb(self, number: int, group: str) -> None:
+        """Hits a node that has just taken a step for the group."""
+        cluster, node, seconds = self.cluster, self.cluster.nodes[number], self.rng.uniform(0.3, 3)
+        faults: list[Callable[[], None]] = [
+            lambda: self._crash_and_restart(number),
+            lambda: self._crash_and_restart(number),
+            self.crash,
+            self.crash_all,
+            lambda: cluster.pause(number, int(seconds * SECOND)),
+            lambda: self._partition_leader(group, number, seconds),
+            lambda: self._transfer_leadership(group, self._node()),
+            lambda: setattr(cluster.network_faults, "targeted_messages", tuple(self.rng.sample(GROWTH_MESSAGES, 2))),
+        ]
+        if self.profile == "disk":
+            faults += [lambda: self._damage_store(node, group), lambda: self._fill_at_once(node, seconds)] * 3
+        if not self.is_healed and self.profile != "calm":
+            self.rng.choice(faults)()
+
+    def crowd(self, shard: int) -> None:
+        """Sends requests at once, most of them to the shard."""
+        rng, accounts = self.rng, self._accounts_on(shard) or [0]
+
+        def draw() -> tuple[int, Steps]:
+            account = rng.choice(accounts)
+            return self._random_node(), rng.choice(([], [("add", [account, 1])], [("read", [account])]))
+
+        for _ in range(rng.randint(2, 6)):
+            self._submit_later(0, rng.choice((0.002, 0.01, 0.3)), draw)
 
     # -- disks and stores
 
@@ -491,6 +538,11 @@ class FaultInjector:
         self._later(0, 2, lambda: self._fill(node))
         self._later(1, 4, node.disk.free_space)
 
+    def _fill_at_once(self, node: SimNode, seconds: float) -> None:
+        node.disk.free = 0
+        self._fill(node)
+        self._later(seconds, seconds, node.disk.free_space)
+
     def _fill(self, node: SimNode) -> None:
         if node.disk.free < LOW_BYTES and not self.is_healed:
             node.disk.space_left = self.rng.choice((0, self.rng.randrange(3_000)))
@@ -536,7 +588,11 @@ class FaultInjector:
         """
         node = self._node()
         groups = sorted({*node.stores.durable} - self._damaged)
-        if groups and node.stores.damage(group := self.rng.choice(groups)):
+        if groups:
+            self._damage_store(node, self.rng.choice(groups))
+
+    def _damage_store(self, node: SimNode, group: str) -> None:
+        if group not in self._damaged and node.stores.damage(group):
             self._damaged.add(group)
             self.cluster.log_event(f"the store of {group} is damaged", node.number)
             for _ in range(3):

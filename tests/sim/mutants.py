@@ -18,14 +18,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.sim.shop import traffic
-from tests.sim.workloads import spills
+from tests.sim.workloads import growth, spills
 from tests.support.mutants import MUTANTS, ROOT, copy_with
 
 MAX_SEEDS = 200
 SEEDS_FILE = Path(__file__).with_name("mutant_seeds.json")
 SIMULATED = [name for name, mutant in MUTANTS.items() if mutant.simulated and not mutant.script]
 SCRIPTED = [name for name, mutant in MUTANTS.items() if mutant.script]
-_SEEDS_BY_PREFIX = {"shop": traffic.BUSY_SEEDS, "spills": spills.SEEDS}  # the keys are first words of mutants' names
+# The keys are first words of mutants' names.
+_SEEDS_BY_PREFIX = {"shop": traffic.BUSY_SEEDS, "spills": spills.SEEDS, "split": growth.SEEDS}
 
 _SEARCH = """
 import json, sys

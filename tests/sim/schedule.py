@@ -60,11 +60,15 @@ class Schedule:
             self._timeline.at(delay, lambda: self._do(event, format_event_id(event.number), callback))
 
     def later(self, delay: int, callback: Callable[[], None]) -> None:
+        self._timeline.at(delay, self.step(callback))
+
+    def step(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Returns a step of the current event, for a time that is not known yet."""
         event = self.current
         assert event is not None, "only an event can plan a step"
         event.steps += 1
         stream = f"{format_event_id(event.number)} step {event.steps}"
-        self._timeline.at(delay, lambda: self._do(event, stream, callback))
+        return lambda: self._do(event, stream, callback)
 
     def event_id(self) -> int:
         """Returns a unique integer for the current event, which is the same whatever is left out."""

@@ -14,7 +14,7 @@ from nodes.core.txn.participant import execution, lock_planning
 from nodes.replicas.driver import Driver
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.sim import coverage
-from tests.sim.checks import dependencies, history, idempotency, quiescence
+from tests.sim.checks import dependencies, history, idempotency, quiescence, splits
 from tests.sim.checks.monitor import InvariantMonitor
 from tests.sim.checks.reference_model import ReferenceModel, Violation, require
 from tests.sim.checks.snapshots import SnapshotChecker
@@ -26,7 +26,7 @@ from tests.sim.schedule import EventId, Schedule
 from tests.sim.shop.traffic import BUSY_SEEDS, Shop
 from tests.sim.tracing import formatting
 from tests.sim.tracing.recorder import Recorder
-from tests.sim.workloads import expiry, spills
+from tests.sim.workloads import expiry, growth, spills
 from tests.sim.workloads.historical_reads import HistoricalReads
 from tests.sim.workloads.idempotency import IdempotencyWorkload
 from tests.sim.workloads.interleavings import Interleavings
@@ -65,17 +65,18 @@ class Simulation:
         self.rng = random.Random(f"{seed} {profile}")
         self.profile = (
             profile
-            or ("shop" if seed in BUSY_SEEDS else PROFILE_BY_DIGIT.get(seed % 10))
+            or ("shop" if seed in BUSY_SEEDS or seed in growth.SHOP_SEEDS else PROFILE_BY_DIGIT.get(seed % 10))
             or self.rng.choice(RANDOM_PROFILES)
         )
         assert self.profile in PROFILES, f"profiles: {', '.join(PROFILES)}"
         self.seed, self.shards = seed, self.rng.choice((2, 3))
-        self.model = ReferenceModel()
+        self.model = ReferenceModel(self.shards)
         self.monitor = InvariantMonitor(self.model)
         self.operations: list[Operation] = []
         self.max_acknowledged_ts = self.setup_ts = 0  # timestamps
         self.statuses: list[tuple[bytes, TxnStatus]] = []
         self.snapshots = SnapshotChecker(self.model, self.rng)
+        self.growth = growth.Growth(self)
         self.cluster = SimCluster(self.rng.getrandbits(64), self.shards, self._on_start, self.profile, constants)
         self.schedule = Schedule(self.cluster.timeline, self.rng, f"{seed} {profile}", without)
         self.model.constants, self.model.timeline = self.cluster.constants, self.cluster.timeline
@@ -96,6 +97,7 @@ class Simulation:
     def _on_start(self, process: SimProcess) -> None:
         self.monitor.on_start(process)
         self.snapshots.on_start(process)
+        self.growth.on_start(process)
 
     def run(self) -> None:
         execution.MAX_ACTIVE, lock_planning.MAX_LOCKS = self.max_active, self.max_locks
@@ -109,8 +111,9 @@ class Simulation:
         if self.profile == "pairs":
             Interleavings(self).run()
             return
-        self.shop.set_up()
-        self.set_up()
+        with self.growth.during_setup():
+            self.shop.set_up()
+            self.set_up()
         plan_stale, begin_reader = self.idempotency.plan_stale, self.readers.begin_reader
         faults = FaultInjector(
             self.cluster, self.schedule, self.profile, self._submit_for_fault, plan_stale, begin_reader
@@ -125,6 +128,7 @@ class Simulation:
         self.shop.plan(within)
         if self.profile == "members":
             self.replacement.plan()
+        self.growth.plan(within, faults)
         self._run(FAULT_PHASE)
         faults.stop()
         self.sessions.is_healed = True
@@ -138,6 +142,7 @@ class Simulation:
         if self.profile == "late":
             self.schedule.begin("rest")
             self.rng.choice((expiry.light_traffic, expiry.idle))(self)
+        self.growth.await_deletions()
         self.schedule.begin("end")
         self.lists.read_final_state()
         self.shop.read_final_state()
@@ -290,6 +295,7 @@ class Simulation:
     # -- the end
 
     def check_progress(self) -> None:
+        self.growth.settle()
         self._wait_until(self.replacement.pending_reason)
         self.wait_for_quiescence()
         members = self.cluster.members()
@@ -303,6 +309,12 @@ class Simulation:
         self.stale.check_follower_reads()
         self.historical.check_follower_reads()
         self.wait_for_quiescence()
+
+    def full_nodes(self) -> list[int]:
+        """Returns the nodes that have a replica of every live shard."""
+        live = {ids.group_code(name) for name in self.model.live_shards()}
+        lacking = [driver.node for driver in self.cluster.drivers() if not driver.groups.keys() >= live]
+        return [node for node in self.cluster.members() if node not in lacking]
 
     def wait_for_quiescence(self) -> None:
         targets = self._chosen_slots()
@@ -344,6 +356,7 @@ class Simulation:
 
     def check_logs(self) -> None:
         history.check_responses(self.model, self.operations)
+        splits.check_routes(self.operations)
         idempotency.check(self.model, self.idempotency.key_histories, self.cluster.constants.outcomes_kept_ms)
         for txn, status in self.statuses:
             history.check_status(self.model, txn, status)
@@ -357,7 +370,7 @@ class Simulation:
         for number in self.cluster.members():
             node = self.cluster.nodes[number]
             for group, engine in sorted(node.stores.live.items()):
-                if isinstance(engine, SqliteEngine):
+                if isinstance(engine, SqliteEngine) and group not in self.model.deleted:
                     history.check_engine(self.model.shards[group], engine, f"n{number} {group}")
 
 

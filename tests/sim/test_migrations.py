@@ -15,6 +15,7 @@ from tests.sim.checks.catalogs import check_settled
 from tests.sim.env.timeline import SECOND
 from tests.sim.scripting import SqlClient, SqlTransaction, until, wait_for_response
 from tests.sim.simulation import Simulation
+from tests.sim.workloads import growth
 from tests.sim.workloads.migrations import MigrationWorkload
 from tests.support.tiers import long
 from txstore.errors import StoreError
@@ -27,6 +28,13 @@ PROFILES = ("calm", "crash", "turnover", "partition", "mixed", "disk", "laggard"
 @pytest.mark.parametrize("profile", [each if each == "crash" else long(each) for each in PROFILES])
 def test_random_migrations_happen_completely_or_not_at_all(seed: int, profile: str) -> None:
     MigrationWorkload(seed, profile).run()
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("profile", PROFILES)
+def test_random_migrations_go_on_while_shards_split(seed: int, profile: str) -> None:
+    MigrationWorkload(growth.SEEDS[seed % len(growth.SEEDS)], profile).run()
 
 
 @pytest.mark.long

@@ -15,10 +15,10 @@ import pytest
 from tests.sim import coverage
 from tests.sim.__main__ import MIN_COVERAGE_SEEDS, seeds_from
 from tests.sim.failure import explain
-from tests.sim.faults import CONSENSUS_MESSAGES, MESSAGES, PROFILES, FaultInjector
+from tests.sim.faults import CONSENSUS_MESSAGES, GROWTH_MESSAGES, MESSAGES, PROFILES, FaultInjector
 from tests.sim.shop.traffic import BUSY_SEEDS, NOTE_SEEDS
 from tests.sim.simulation import simulate
-from tests.sim.workloads import spills
+from tests.sim.workloads import growth, spills
 from tests.support.tiers import long
 
 # These reach all branches. After a change to the protocol, the test may need more, and then prints them.
@@ -27,14 +27,21 @@ COVERING_SEEDS = (
     BUSY_SEEDS[50], NOTE_SEEDS[21],
 )  # fmt: skip
 RUNS = ((3, "mixed"), (1, "shop"), (4, "mixed"), (3, "disk"), (4, "members"), (7, "pairs"), (8, "clocks"))
+RUNS += tuple((seed, "mixed") for seed in growth.SEEDS[:4])
 SHORT_PROFILES = ("mixed",)
-KINDS = {"plain": range(1_000_000_000), "spills": spills.SEEDS, "notes": NOTE_SEEDS, "shop": BUSY_SEEDS}
+KINDS = {
+    "plain": range(growth.SEEDS[0]),
+    "spills": spills.SEEDS,
+    "notes": NOTE_SEEDS,
+    "shop": BUSY_SEEDS,
+    "growth": growth.SEEDS,
+}
 
 
 def test_faults_name_only_messages_and_methods_that_exist() -> None:
     """A fault that targets a renamed message would silently do nothing."""
-    structs = {each.__name__ for each in msgspec.Struct.__subclasses__() if each.__module__.startswith("nodes.core")}
-    assert {*MESSAGES, *CONSENSUS_MESSAGES} <= structs
+    structs = {each.__name__ for each in msgspec.Struct.__subclasses__() if each.__module__.startswith("nodes.")}
+    assert {*MESSAGES, *CONSENSUS_MESSAGES, *GROWTH_MESSAGES} <= structs
     assert {name for weights in PROFILES.values() for name in weights} <= vars(FaultInjector).keys()
 
 
@@ -67,9 +74,15 @@ def test_a_run_that_spills_is_sound() -> None:
     assert any("spill" in branch for branch in +report.reached)
 
 
+def test_a_run_in_which_shards_split_and_move_is_sound() -> None:
+    report = simulate(growth.SEEDS[14])
+    assert not report.violation, explain(report)
+    assert {"store of a child built", "learner made a voter"} <= set(+report.reached)
+
+
 @pytest.mark.long
 @pytest.mark.fuzz
-@pytest.mark.parametrize(("kind", "count"), [("plain", 20), ("spills", 3), ("notes", 3), ("shop", 2)])
+@pytest.mark.parametrize(("kind", "count"), [("plain", 20), ("spills", 3), ("notes", 3), ("shop", 2), ("growth", 20)])
 def test_any_seed_gives_a_sound_history(seed: int, kind: str, count: int) -> None:
     """The seeds are consecutive, because their last digit chooses the profile."""
     first = random.Random(seed).randrange(100_000_000)

@@ -28,7 +28,7 @@ def check_settled(simulation: Simulation) -> None:
     missing = {name for each in expected for name in each.depends_on} - {each.name for each in expected}
     require(not missing, TABLES, f"entries depend on {missing}, which are gone")
     for group in [group for driver in drivers() for group in driver.groups.values()]:
-        if isinstance(group.store, SqliteEngine):
+        if isinstance(group.store, SqliteEngine) and not simulation.model.shards[group.group].split_ts:
             label = f"{group.group} on n{group.node}"
             require(_comparable(group.store.tables()) == expected, TABLES, f"{label} differs from the log of s0")
             require(not has_uncommitted(group.store), TABLES, f"{label} keeps an uncommitted change")

@@ -17,6 +17,7 @@ from nodes.core.txn.entries import DecideTxn, decode_coordinator_entry, is_spill
 from nodes.gateway.gateway import Gateway
 from nodes.recorders.trace import AttemptRecord
 from nodes.replicas.driver import Driver, Group
+from tests.sim.checks import splits
 from tests.sim.checks.clocks import ClockMonitor
 from tests.sim.checks.locks import POLL_INTERVAL, LockMonitor
 from tests.sim.checks.priorities import PriorityMonitor
@@ -86,6 +87,7 @@ class InvariantMonitor:
 
         def watched(group: Group) -> None:
             build(group)
+            splits.check_first_state(self.model, group)
             self._watch_machine(group)
 
         driver.build_machine = watched  # type: ignore[method-assign]

@@ -13,7 +13,7 @@ from nodes.constants import Constants
 from nodes.core.engine import Watermarks
 from nodes.core.entry import Entry
 from nodes.core.locks import CONFLICT, X
-from nodes.core.membership import CONFIG_CHANGE_PREFIX
+from nodes.core.membership import CONFIG_CHANGE_PREFIX, Members, decode_members
 from nodes.core.txn.entries import (
     AbortTxn,
     AdvanceWatermarks,
@@ -32,7 +32,8 @@ from nodes.core.txn.entries import (
     decode_shard_entry,
 )
 from nodes.core.txn.messages import KeyBinding, KeyRecord
-from nodes.sql.schema import CATALOG_TABLE, Change, Ddl, Image, TableDef, as_change
+from nodes.sql import keys
+from nodes.sql.schema import CATALOG_TABLE, SHARD_SLOTS, Change, Ddl, Image, TableDef, as_change
 from tests.sim.checks.lock_tree import lock_paths, may_write
 from tests.sim.env.timeline import MS, Timeline
 from txstore.protocol import ids
@@ -52,6 +53,7 @@ def require(holds: bool, invariant: str, message: str) -> None:
 
 
 FOREVER = 1 << 63
+SPLITS = "23 splits"
 Version = tuple[int, bytes, list[Any] | None]  # commit_ts, txn, row (None: deleted)
 
 
@@ -62,9 +64,12 @@ def tables_of(spill: Spill) -> list[int]:
 class ShardModel:
     """Interprets one shard's log entry by entry."""
 
-    def __init__(self, model: ReferenceModel, group: str) -> None:
+    def __init__(self, model: ReferenceModel, group: str, slots: list[int]) -> None:
         self.model = model
         self.group = group
+        self.slots = slots  # hash slots, without gaps
+        self.born_ts = 0  # the timestamp of its parent's split
+        self.split_ts = 0
         self.prepared: dict[bytes, PrepareTxn] = {}
         self.outcomes: dict[bytes, tuple[bool, int]] = {}
         self.tables: dict[int, TableDef] = {}
@@ -78,13 +83,15 @@ class ShardModel:
 
     def apply(self, data: bytes) -> None:
         entry = decode_shard_entry(data)
+        if self.split_ts and isinstance(entry, PrepareTxn | CommitTxn | Spill):
+            raise Violation(SPLITS, f"{self.group} logs {entry.txn.hex()} after its split")
         if isinstance(entry, PrepareTxn):
             self._prepare(entry)
         elif isinstance(entry, CommitTxn):
             self._commit(entry)
         elif isinstance(entry, EndTxn):
             self._end(entry)
-        elif isinstance(entry, AdvanceWatermarks):
+        elif isinstance(entry, AdvanceWatermarks) and not self.split_ts:
             self._advance_watermarks(entry)
         elif isinstance(entry, Spill):
             self._spill(entry)
@@ -94,6 +101,31 @@ class ShardModel:
             self._unprepare(entry)
         elif isinstance(entry, AbortTxn) and entry.txn not in self.outcomes and entry.txn not in self.prepared:
             self.outcomes[entry.txn] = (False, 0)
+
+    def retire(self, ts: int) -> None:
+        is_drained = not self.prepared and not any(self.spills.values())
+        require(is_drained, SPLITS, f"{self.group} splits with a prepared transaction or a spill")
+        newest = max([self.born_ts, *(commit_ts for _, commit_ts in self.outcomes.values())])
+        require(newest < ts, SPLITS, f"{self.group} splits at {ts}, but has a commit at {newest}")
+        self.split_ts = ts
+
+    def children(self) -> list[ShardModel]:
+        """Derives the first states of a retired shard's children. It shares only the hash function with the product."""
+        first, half = self.model.initial_shards + 2 * int(self.group[1:]) - 1, len(self.slots) // 2
+        return [self._child(f"s{first}", self.slots[:half]), self._child(f"s{first + 1}", self.slots[half:])]
+
+    def _child(self, group: str, slots: list[int]) -> ShardModel:
+        child = ShardModel(self.model, group, slots)
+        child.born_ts, child.watermarks, child.version = self.split_ts, self.watermarks, self.version
+        child.tables, child.created, child.dropped = dict(self.tables), dict(self.created), dict(self.dropped)
+        child.rows = {at: list(versions) for at, versions in self.rows.items() if child.owns(*at)}
+        return child
+
+    def owns(self, id: int, key: tuple[Any, ...]) -> bool:
+        table = self.tables[id]
+        values = [key[table.primary_key.index(at)] for at in table.shard_by]
+        slot = keys.shard_slot([table.columns[at].type for at in table.shard_by], values)
+        return self.slots[0] <= slot <= self.slots[-1]
 
     def _advance_watermarks(self, entry: AdvanceWatermarks) -> None:
         """Checks and moves the watermarks. Unlike a shard, this class keeps all outcomes."""
@@ -268,6 +300,7 @@ class ShardModel:
 
     def _install(self, txn: bytes, images: list[Image], ts: int) -> None:
         images = [image for image in images if image.table != CATALOG_TABLE]
+        require(not images or ts > self.born_ts, SPLITS, f"{self.group} commits below the split of its parent")
         for image in images:
             exists = image.table in self.tables and image.table not in self.dropped
             require(exists, "15 tables", f"{self.group}: {txn.hex()} writes the missing table {image.table}")
@@ -287,6 +320,7 @@ class ShardModel:
     def _insert(self, txn: bytes, image: Image, ts: int) -> None:
         assert image.row is not None, "a delete inserts nothing"
         key = tuple(image.row[i] for i in self._key_at(image))
+        require(self.owns(image.table, key), SPLITS, f"{self.group} gets the row {key}, whose slot it does not have")
         versions = self.rows.setdefault((image.table, key), [])
         if versions and versions[-1][:2] == (ts, txn):
             versions[-1] = (ts, txn, image.row)
@@ -307,10 +341,16 @@ class ReferenceModel:
     and `read_only` those that their gateway reports as such. `decisions` has a coordinator's first decision per id.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, initial_shards: int) -> None:
+        self.initial_shards = initial_shards
         self.membership_changes = 0
+        self.members: dict[str, Members] = {}  # of the groups that are new, or have changed them
+        self.first_states: dict[str, ShardModel] = {}  # of the children of splits
+        self.deleted: set[str] = set()
         self.logs: dict[str, list[Entry]] = {}
-        self.shards: dict[str, ShardModel] = {}
+        self.shards = {f"s{number}": ShardModel(self, f"s{number}", []) for number in range(initial_shards + 1)}
+        for slot in range(SHARD_SLOTS):
+            self.shards[f"s{1 + slot * initial_shards // SHARD_SLOTS}"].slots.append(slot)
         self.decisions: dict[bytes, DecideTxn] = {}
         self.committed: dict[bytes, int] = {}
         self.committed_at: dict[bytes, int] = {}  # in the simulator's time
@@ -329,6 +369,10 @@ class ReferenceModel:
         self.timeline = Timeline()  # replaced by the run's timeline
         self._timestamp_requests: list[tuple[int, int]] = []  # (time of the request, timestamp) for the oracle, sorted
         self._txn_by_commit_ts: dict[int, bytes] = {}
+
+    def live_shards(self) -> list[str]:
+        """Returns the user shards that have not split, oldest first."""
+        return [name for name, shard in self.shards.items() if shard.slots and not shard.split_ts]
 
     def on_entries(self, group: str, position: int, entries: list[Entry]) -> int:
         """Checks the entries that a replica applies after the slot `position`, and returns its new position."""
@@ -350,11 +394,9 @@ class ReferenceModel:
 
     def _apply(self, group: str, entry: Entry) -> None:
         if entry.data.startswith(CONFIG_CHANGE_PREFIX):
-            self.membership_changes += 1
-        elif group[0] == "s":
-            shard = self.shards.setdefault(group, ShardModel(self, group))
-            if entry.data:
-                shard.apply(entry.data)
+            self._change_members(group, decode_members(entry.data))
+        elif entry.data and group[0] == "s":
+            self.shards[group].apply(entry.data)
         elif entry.data:
             decoded = decode_coordinator_entry(entry.data)
             if isinstance(decoded, DecideTxn):
@@ -367,6 +409,28 @@ class ReferenceModel:
                 self._fence_key(group, decoded)
             elif isinstance(decoded, ReserveTimestamps):
                 require(group == "c1", "14 oracle", "a reservation outside the oracle's group")
+
+    def _change_members(self, group: str, members: Members) -> None:
+        self.membership_changes += 1
+        earlier = self.members[group].split if group in self.members else None
+        require(earlier in (None, members.split), SPLITS, f"{group} changes its split")
+        self.members[group] = members
+        if members.split is not None and earlier is None:
+            self.shards[group].retire(members.split.ts)
+            self.first_states |= {child.group: child for child in self.shards[group].children()}
+            for child in self.shards[group].children():
+                self.shards[child.group] = child
+                self.logs[child.group] = [Entry(1, 0, b"")]  # it stands for the first state
+                self.members[child.group] = Members(members.voters)
+        for number, ts in members.membership.deleted.items():
+            self._delete(self.shards[f"s{number}"], ts)
+
+    def _delete(self, shard: ShardModel, ts: int) -> None:
+        require(ts == shard.split_ts > 0, SPLITS, f"{shard.group} is deleted, but has not split at {ts}")
+        is_early = self.is_younger(ts, max(self.constants.outcomes_kept_ms, self.constants.history_kept_ms))
+        require(not is_early, "garbage collection", f"{shard.group} is deleted earlier than promised")
+        self.deleted.add(shard.group)
+        shard.watermarks = Watermarks(ts, ts, ts + 1)
 
     def _expire_decisions(self, group: str, entry: ExpireDecisions) -> None:
         """Checks and moves a commit group's watermark. Unlike a commit group, this class keeps all decisions."""

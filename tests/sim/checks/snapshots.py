@@ -23,7 +23,7 @@ from nodes.replicas.driver import Driver, Group
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.workers.tasks import decode_rows
-from tests.sim.checks.reference_model import ReferenceModel, require
+from tests.sim.checks.reference_model import SPLITS, ReferenceModel, require
 from tests.sim.coverage import count
 from tests.sim.env.cluster import SimCluster
 from tests.sim.env.stores import LOST, SimStores
@@ -155,6 +155,10 @@ class SnapshotChecker:
 
     def check_at_end(self, run: Callable[[int], None]) -> None:
         """Repeats a sample of the reads after the faults. `run(duration)` advances the time."""
+        for read in self.reads:
+            for name in read.parts:
+                is_late = 0 < self.model.shards[name].split_ts < read.ts
+                require(not is_late, SPLITS, f"{name} was read at {read.ts}, which is after its split")
         sample = self.rng.sample(self.reads, min(MAX_AT_END, len(self.reads)))
         before = self.answered
         for read in sample:
@@ -184,7 +188,7 @@ class SnapshotChecker:
         """Copies one store of each shard, as for a lagging replica, and repeats the reads on the installed copy."""
         stores = SimStores(random.Random(0))
         replicas = [group for driver in self.cluster.drivers() for group in driver.groups.values()]
-        for name in sorted({name for read in sample for name in read.parts}):
+        for name in sorted({name for read in sample for name in read.parts} - self.model.deleted):
             group = self.rng.choice([replica for replica in replicas if replica.group == name])
             copy: Any = group.store.copy()
             incoming = stores.incoming(name)

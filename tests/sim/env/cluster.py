@@ -28,6 +28,7 @@ from nodes.replicas.compaction import read_records
 from nodes.replicas.driver import Driver
 from nodes.replicas.router import initial_placement
 from nodes.runtime.node import DISK_TICKS
+from nodes.sql.shard_map import ShardMap
 from nodes.storage.reserve import LOW_BYTES
 from tests.sim.checks.reference_model import Violation, require
 from tests.sim.coverage import count
@@ -263,8 +264,12 @@ class SimCluster:
         self.on_start = on_start
         self.localities = localities or {}  # a node reads its own when it starts; the default is a host for each
         chunk_bytes = random.Random(f"{seed} chunks").choice((3_000, 30_000, 256 << 10))
+        drain_ms = random.Random(f"{seed} drain").choice((1, 1_000, 60_000))
         drawn = msgspec.structs.replace(
-            draw_constants(self.rng, profile), chunk_bytes=chunk_bytes, interactive_idle_ms=3_000
+            draw_constants(self.rng, profile),
+            chunk_bytes=chunk_bytes,
+            interactive_idle_ms=3_000,
+            drain_timeout_ms=drain_ms,
         )
         self.constants = constants or drawn
         self.timing = draw_timing(self.rng, often_small=profile == "turnover")
@@ -307,6 +312,11 @@ class SimCluster:
 
     def initial_groups(self) -> list[str]:
         return list(initial_placement(len(NODES), self.cluster_identity.shards, len(NODES)))
+
+    def shards(self) -> ShardMap:
+        """Returns the map with all splits that a running node knows."""
+        retired = {shard for driver in self.drivers() for shard in driver.shards.retired}
+        return ShardMap(self.cluster_identity.shards, tuple(sorted(retired)))
 
     def decommission(self, number: int) -> None:
         """Takes the node and its data away for good."""

@@ -37,7 +37,7 @@ def check(model: ReferenceModel, operations: list[Operation]) -> None:
 
 
 def _check_states(model: ReferenceModel) -> None:
-    shard = model.shards["s1"]  # every user shard has all entries
+    shard = model.shards[model.live_shards()[0]]  # every user shard has all entries
     for ts, state in _states(model):
         live = {
             entry.name: entry
@@ -55,8 +55,8 @@ def _check_states(model: ReferenceModel) -> None:
 def _states(model: ReferenceModel) -> Iterator[tuple[int, State]]:
     """Yields the rows of all shards after each commit."""
     written: dict[int, list[tuple[int, tuple[Any, ...], list[Any] | None]]] = {}
-    for shard in model.shards.values():
-        for (table, key), versions in shard.rows.items():
+    for name in model.live_shards():
+        for (table, key), versions in model.shards[name].rows.items():
             for _, txn, row in versions:
                 written.setdefault(model.committed[txn], []).append((table, key, row))
     state: State = {}

@@ -50,7 +50,7 @@ class HistoricalReads:
     def check_follower_reads(self) -> None:
         """Checks that each node's replicas can read again at the closed timestamp of a stale read."""
         simulation = self.simulation
-        for node in simulation.cluster.members():
+        for node in simulation.full_nodes():
             before = counted[SERVED_BY_REPLICAS]
             for _ in range(MAX_TRIES):
                 read = simulation.stale.submit([("sum", [])], node, 4_000, 0)

@@ -73,6 +73,7 @@ class Interleavings:
         simulation = self.simulation
         execution.MAX_ACTIVE = MAX_ACTIVE  # no transaction is refused because a shard is busy
         self._run_phases()
+        simulation.growth.settle()
         simulation.wait_for_quiescence()
         simulation.snapshots.check_at_end(simulation._run)
         simulation.check_logs()
@@ -90,6 +91,7 @@ class Interleavings:
                 self.rng.choice((0, 0, 0.01)),
                 self.rng.choice((0, 0, 0.05)),
             )
+            simulation.growth.plan(1_500 * MS)
             for number in range(ROUNDS):
                 self._run_round(cases, number)
             network_faults.clear()

@@ -147,9 +147,11 @@ class MigrationWorkload:
             clients = self._client(WRITES, 2, 600), self._client(READS, 2, 400), self._client(DDL, 1, 2_500)
             for actor in (self._migrator(), self._migrator(), *clients):
                 self._resume(actor, None)
+            simulation.growth.plan(FAULT_PHASE, faults)
             simulation._run(FAULT_PHASE)
             self._is_over = True
             faults.stop()
+            simulation.growth.settle()
             check_settled(simulation)
             self._check()
         return self.seen

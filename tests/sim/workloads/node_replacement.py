@@ -38,6 +38,11 @@ class NodeReplacement:
         self._commands += map(self._start, newcomers)
         self._send_command()
 
+    def shrink(self, leaving: int) -> None:
+        self.leaving.append(leaving)
+        self._commands.append(MembershipCommand(REMOVE, leaving))
+        self._send_command()
+
     def replace(self, leaving: int, newcomer: int) -> None:
         self.leaving.append(leaving)
         self._commands += [self._start(newcomer), MembershipCommand(REPLACE, leaving, newcomer)]

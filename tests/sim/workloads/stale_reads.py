@@ -91,7 +91,7 @@ class StaleReads:
 
     def check_follower_reads(self) -> None:
         """Checks after the faults that each node's replicas eventually serve a stale read."""
-        for node in self.simulation.cluster.members():
+        for node in self.simulation.full_nodes():
             before = counted["follower read"]
             for _ in range(MAX_TRIES):
                 self.submit([("sum", [])], node, 4_000, 0)
