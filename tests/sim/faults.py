@@ -70,7 +70,7 @@ MESSAGES = (
 
 GROWTH_MESSAGES = (
     "MembersAnnouncement", "MembersAnnouncement", "TimestampResponse", "Refused", "Appended", "SnapshotChunk",
-    "NodeReport", "StoreReady",
+    "NodeReport",
 )  # fmt: skip
 CONSENSUS_MESSAGES = ("RequestVote", "Vote", "Append", "Appended", "Prepare", "Promise", "Accept", "Accepted")
 
@@ -452,6 +452,21 @@ class FaultInjector:
             faults += [lambda: self._damage_store(node, group), lambda: self._fill_at_once(node, seconds)] * 3
         if not self.is_healed and self.profile != "calm":
             self.rng.choice(faults)()
+
+    def hide_split(self, shard: int) -> None:
+        """Keeps one node from hearing of a split. Its clients then read an account that others have changed."""
+        if self.is_healed or self.profile == "calm":
+            return
+        rng, number, network_faults = self.rng, self._random_node(), self.cluster.network_faults
+        cut, seconds = {(other, number, shard) for other in self.cluster.nodes}, rng.uniform(0.7, 3)
+        network_faults.cut_logs.update(cut)
+        network_faults.uninformed.add(number)
+        self._later(seconds, seconds, lambda: network_faults.cut_logs.difference_update(cut))
+        self._later(seconds, seconds, lambda: network_faults.uninformed.discard(number))
+        account = rng.choice(self._accounts_on(shard) or [0])
+        for _ in range(3):
+            self._submit_later(0, 0.3, lambda: (self._random_node(), [("add", [account, 1])]))
+            self._submit_later(0.2, 0.7, lambda: (number, rng.choice(([("read", [account])], [("sum", [])], []))))
 
     def crowd(self, shard: int) -> None:
         """Sends requests at once, most of them to the shard."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.core.membership import ClusterMembership
 from nodes.core.paxos.messages import Nack
-from nodes.messages import LOG_MESSAGES, peer_codec
+from nodes.messages import LOG_MESSAGES, MembersAnnouncement, peer_codec
 from nodes.network.known_nodes import KnownNodes
 from tests.sim.env.timeline import MS, SECOND
 
@@ -43,6 +43,7 @@ class NetworkFaults:
     down_for: float = 2.5  # the longest downtime in seconds after a crash from `crash_at`
     cut: set[tuple[int, int]] = field(default_factory=set)
     cut_logs: set[tuple[int, int, int]] = field(default_factory=set)
+    uninformed: set[int] = field(default_factory=set)  # these nodes get no announcements
 
     def clear(self) -> None:
         self.loss_rate = self.duplicate_rate = self.delay_rate = self.slow_disk = self.late_duplicate_rate = 0.0
@@ -51,6 +52,7 @@ class NetworkFaults:
         self.down_for = 2.5
         self.cut = set()
         self.cut_logs = set()
+        self.uninformed = set()
 
 
 class SimNetwork:
@@ -78,7 +80,7 @@ class SimNetwork:
         if peer not in self.known.addresses and (peer not in self.known.membership.removed or peer in self._removed):
             self._cluster.log_drop(self._process.node.number, peer, items, "lost: unknown peer")
             return
-        if network_faults.cut_logs:
+        if network_faults.cut_logs or network_faults.uninformed:
             cut = [item for item in items if self._is_cut(peer, item, network_faults)]
             self._cluster.log_drop(self._process.node.number, peer, cut, "lost: cut off")
             items = [item for item in items if not self._is_cut(peer, item, network_faults)]
@@ -111,6 +113,8 @@ class SimNetwork:
 
     def _is_cut(self, peer: int, item: tuple[int, Any], network_faults: NetworkFaults) -> bool:
         code, message = item
+        if type(message) is MembersAnnouncement:
+            return peer in network_faults.uninformed
         return type(message) in LOG_MESSAGES and (self._process.node.number, peer, code) in network_faults.cut_logs
 
     def _apply_targeted_faults(

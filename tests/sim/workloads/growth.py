@@ -134,6 +134,8 @@ class Growth:
                 self._set_trap(shard, step, lambda node: faults.crowd(ids.group_code(shard)))
             for step in rng.choices(SPLIT_STEPS, k=rng.choice((0, 1, 1, 2))):
                 self._set_trap(shard, step, partial(faults.disturb, group=shard))
+            if rng.random() < 0.3:
+                self._set_trap(shard, "_on_drained", lambda node: faults.hide_split(ids.group_code(shard)))
         if rng.random() < 0.15:  # a child splits before all its replicas have their stores
             child = rng.choice(self.simulation.cluster.shards().children_of(ids.group_code(shard)))
             self._set_trap(shard, "_install", lambda node: self._begin_split(f"s{child}"))

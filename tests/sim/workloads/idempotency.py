@@ -182,6 +182,6 @@ class IdempotencyWorkload:
     def _pause_commit_group(self, key_history: KeyHistory, seconds: float) -> None:
         commit_group = ids.commit_group_of_key(ids.key_of(key_history.key), 3)
         for driver in self.simulation.cluster.drivers():
-            if driver.groups[ids.group_code(commit_group)].served_epoch:
+            if any(each.group == commit_group and each.served_epoch for each in driver.groups.values()):
                 self.simulation.cluster.pause(driver.node, int(seconds * SECOND))
                 return

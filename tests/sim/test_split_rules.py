@@ -1,0 +1,106 @@
+"""Plays the moments of a split that random runs meet too rarely. Each test finds a mutant, or a bug that we had."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from nodes.core.txn.messages import ClosedTimestampRequest, Finished, ReadIndexRequest, TxnHeartbeat
+from nodes.core.txn.participant import spilling
+from nodes.gateway.execution import schema_changes
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.lockstep import Client, lockstep
+from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start
+from tests.support.tiers import long
+from txstore.errors import OutcomeUnknown
+from txstore.protocol.messages import ROLLBACK
+from txstore.protocol.requests import Reply
+
+UPDATE = f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
+INDEX = "CREATE UNIQUE INDEX ON t (n)"
+CHANGES = (
+    INDEX,
+    "ALTER TABLE t ALTER n TYPE BIGINT USING n + 0, ADD UNIQUE (n)",
+    "ALTER TABLE t ADD UNIQUE (n), ADD FOREIGN KEY (n) REFERENCES t, ADD CHECK (n >= 0)",
+)
+
+
+def test_the_timestamp_of_an_earlier_pause_is_not_used() -> None:
+    with lockstep(*TABLE) as cluster:
+        client, splitter, drawn = Client(cluster, 1), cluster.leader_of("s1").splitter, list[Any]()
+        with patch.object(splitter, "_propose", lambda *arguments: drawn.append(arguments)):
+            cluster.request_split("s1")
+            cluster.run_until(lambda: drawn)
+            assert rows(client, UPDATE) == []
+            cluster.run_until(lambda: len(drawn) == 2)
+        for arguments in drawn:
+            splitter._propose(*arguments)
+        assert cluster.leader_of("s1").log.configuration.members.split.ts > client.response.commit_ts
+
+
+def test_a_shard_stays_closed_however_long_its_split_takes_to_be_chosen() -> None:
+    with lockstep(*TABLE) as cluster:
+        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        with patch.object(leader, "_must_apply", lambda: leader.log.configuration.members.split is None):
+            cluster.request_split("s1")
+            cluster.run_until(lambda: leader.log.configuration.members.split, MS)
+            responses, last_slot = start(client, UPDATE), leader.log.last_slot
+            cluster.run(SECOND)
+            assert leader.log.last_slot == last_slot
+        cluster.run_until(lambda: responses)
+        assert rows(client, TOTAL) == [[ROWS, SUM + 1]]
+
+
+def test_a_retired_shard_vouches_for_no_timestamp_after_its_split() -> None:
+    with lockstep(*TABLE) as cluster:
+        cluster.split("s1")
+        leader = cluster.leader_of("s1")
+        ts = leader.machine.state.split.ts
+        with patch.object(leader, "send") as send:
+            leader.receive(1, ClosedTimestampRequest(gateway=1, ts=ts + 1))
+            leader.receive(1, ReadIndexRequest(1, ts + 1, 0))
+            cluster.run_until(lambda: send.call_count == 2)
+        assert [each.args[2].ts for each in send.call_args_list] == [ts, ts]
+
+
+def test_a_split_waits_until_the_spills_of_an_aborted_transaction_are_undone() -> None:
+    with lockstep(*TABLE) as cluster, patch.multiple(spilling, MAX_BUFFERED_ROWS=0, SPILL_ROWS=0):
+        client = Client(cluster, 1)
+        id = begin(client, "ALTER TABLE t ADD m INT", *["UPDATE t SET n = n + 1"] * 25)
+        call(client, id, ROLLBACK)
+        assert cluster.leader_of("s1").machine.state.spilled
+        cluster.split("s1")
+        assert rows(client, TOTAL) == [[ROWS, SUM]]
+
+
+@pytest.mark.parametrize("delay_ms", [0, *map(long, (30, 70))])
+@pytest.mark.parametrize("sql", [INDEX, *map(long, CHANGES[1:])])
+def test_a_schema_change_succeeds_whenever_a_shard_splits(sql: str, delay_ms: int) -> None:
+    with lockstep(*TABLE) as cluster, patch.object(schema_changes, "PAGE_ROWS", 1):
+        client = Client(cluster, 1)
+        cluster.request_split("s1")
+        cluster.run(delay_ms * MS)
+        responses = start(client, sql)
+        cluster.split("s1")
+        cluster.run_until(lambda: responses)
+        assert isinstance(responses[0], Reply), responses
+        for shard in (2, 3, 4):
+            assert rows(client, f"INSERT INTO t VALUES (99, {ids_on(shard)[-1]})") == "constraint"
+
+
+def test_a_commit_whose_answer_is_lost_until_its_shard_is_deleted_is_not_repeated() -> None:
+    kept = dict.fromkeys(("history_kept_ms", "outcomes_kept_ms", "txn_age_max_ms"), 3_000)
+    with lockstep(*TABLE, nodes=3, shards=2, watermark_every_ms=200, **kept) as cluster:
+        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        send, receive = leader.send, leader.receive
+        leader.send = lambda *to: None if type(to[2]) is Finished else send(*to)
+        leader.receive = lambda sender, message: None if type(message) is TxnHeartbeat else receive(sender, message)
+        responses = start(client, UPDATE)
+        cluster.run(200 * MS)
+        cluster.split("s1")
+        cluster.run_until(lambda: responses)
+        assert 1 in client.driver.placement.membership.deleted
+        assert isinstance(responses[0], OutcomeUnknown), responses
+        assert rows(client, TOTAL) == [[ROWS, SUM + 1]]
