@@ -213,6 +213,12 @@ class ReannounceRequest(msgspec.Struct, array_like=True, tag=260):
     than its log."""
 
 
+class NodeHeartbeat(msgspec.Struct, array_like=True, tag=271):
+    """Stands for the heartbeats and replies of all idle shards that two nodes share (nodes/replicas/quiescence.py)."""
+
+    claims: bytes
+
+
 class AdminRequest(msgspec.Struct, array_like=True, tag=77):
     """A gateway repeats an admin command to the leader of `s0` until it is answered. None only asks for the view."""
 
@@ -317,6 +323,7 @@ NodeMessage = (
     | bootstrap.Message
     | NodeReport
     | AnnouncementsRequest
+    | NodeHeartbeat
     | NodeRpc
 )
 Record = (

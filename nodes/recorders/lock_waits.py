@@ -42,8 +42,12 @@ class LockWaits:
         elif txn in self.waiters:
             self._end(txn)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self.waiters and not self._blockers
+
     def tick(self, machine: StateMachine) -> None:
-        if not self.waiters and not self._blockers:
+        if self.is_idle:
             return
         participant = participant_of(machine)
         for txn in list(self.waiters):

@@ -29,6 +29,8 @@ from nodes.sql.schema import UNCOMMITTED, TableDef
 from txstore.errors import StoreDamaged, StoreError
 
 INTERVAL_TICKS = 200
+IDLE_PARTS = 12  # a node reads about this many parts of idle shards in an interval
+MAX_IDLE_INTERVALS = 12  # less than half the time after which the check `replica_lag` warns
 MAX_TABLES = 100  # limits the tables in one part, because many tables have no rows
 TIMEOUT_MS = 10_000
 _START: tuple[int, list[Any]] = 0, []
@@ -58,7 +60,20 @@ class ConsistencyChecker:
             self._respond(*self._pending)
         if group.served_epoch and isinstance(group.machine, Shard) and (group.now + group.code) % INTERVAL_TICKS == 0:
             self._decide()  # decides the previous part with the answers so far
-            group.timestamp(self._begin)
+            if self._has_turn():
+                group.timestamp(self._begin)
+
+    def _has_turn(self) -> bool:
+        """Idle shards take turns if the node has many."""
+        group = self._group
+        intervals = min(1 + len(group.driver.groups) // IDLE_PARTS, MAX_IDLE_INTERVALS)
+        is_idle = group.now - group.applied_at > INTERVAL_TICKS
+        return not is_idle or (group.now // INTERVAL_TICKS + group.code) % intervals == 0
+
+    def idle_until(self) -> int:
+        """Returns when `tick` may next have something to do, or 0 for now."""
+        group = self._group
+        return 0 if self._pending else group.now + INTERVAL_TICKS - (group.now + group.code) % INTERVAL_TICKS
 
     def receive(self, sender: int, message: Any) -> None:
         if isinstance(message, DigestRequest):

@@ -63,6 +63,7 @@ from nodes.messages import (
     MembersAnnouncement,
     MoveLeaderRequest,
     MoveLeaderResponse,
+    NodeHeartbeat,
     ReannounceRequest,
     SegmentBoundary,
     SplitRequest,
@@ -89,6 +90,7 @@ from nodes.replicas.gossip import Gossip
 from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.mover import Mover
 from nodes.replicas.placement import Placement
+from nodes.replicas.quiescence import Quiescence
 from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.replicas.reporter import Reporter
@@ -256,6 +258,7 @@ class Group:
     # -- driven by the node
 
     def receive_log(self, sender: int, message: Any) -> None:
+        self.wake()
         if type(message) in TAKE_OVERS and self.refusal:
             self.log.decline_transfer(sender)  # a node that refuses writes must not take over
             self._mark_dirty()
@@ -265,6 +268,7 @@ class Group:
 
     def receive(self, sender: int, message: Any) -> None:
         """Handles every message that is not for the log."""
+        self.wake()
         kind = type(message)
         if kind in REQUESTS:
             self.load.count(message)
@@ -298,6 +302,7 @@ class Group:
         self.check_leadership()
 
     def on_peer_lost(self, peer: int) -> None:
+        self.wake()
         self.log.on_peer_lost(peer)
         if peer == self.preferred:
             self.rebalancer.on_unreachable()
@@ -319,6 +324,24 @@ class Group:
         self.transfer.tick()
         self.consistency.tick()
         self.lock_waits.tick(self.machine)
+
+    def idle_until(self) -> int:
+        """Returns when a shard next needs `tick` for anything but its log's timers, or 0 for now. Whatever `tick` does
+        must be considered here."""
+        if self._unapplied or self.needs_drain() or self.splitter.phase:
+            return 0
+        if not (self.transfer.is_idle and self.lock_waits.is_idle):
+            return 0
+        if self.log.is_leader:
+            preferred = self.preferred
+            stays = preferred == self.node or self.rebalancer.is_idle(self.log.is_active(preferred))
+            if not (self.served_epoch and stays):
+                return 0
+        return min(cast(Shard, self.machine).idle_until(), self.consistency.idle_until())
+
+    def wake(self) -> None:
+        """Resumes the ticks of a quiescent replica."""
+        self.driver.quiescence.wake(self.code)
 
     def replace(self, store: Store, epoch: int) -> None:
         """Switches to a store copied from the leader of `epoch`, and rebuilds the state machine from it."""
@@ -355,6 +378,7 @@ class Group:
 
     def reconfigure(self, members: Members) -> None:
         """Proposes new members. Raises NotLeader or ChangeRefused."""
+        self.wake()
         self.log.reconfigure(members, self.served_epoch)
         self._mark_dirty()
 
@@ -375,6 +399,7 @@ class Group:
         preferred = self.preferred
         if to is None and preferred != self.node and self.log.is_caught_up(preferred):
             to = preferred
+        self.wake()
         self.machine.flush_proposals()
         self.log.transfer(to)
         self._mark_dirty()
@@ -421,6 +446,7 @@ class Group:
 
     def _mark_dirty(self) -> None:
         """Marks the log as possibly needing a drain. The driver checks only marked groups."""
+        self.wake()
         self.driver.dirty[self] = None
 
     def check_leadership(self) -> None:
@@ -471,6 +497,7 @@ class Group:
             self._stop_serving()
         self.splitter.close()
         self.driver.router.remove_local(self.group)
+        self.driver.quiescence.remove(self.code)
 
     def apply_effects(self, effects: LogEffects) -> None:
         """Applies the delivered entries, and only then confirms the reads, which may depend on them."""
@@ -592,6 +619,7 @@ class Driver:
         self.router = Router(initial_members)
         self.placement = Placement(self, initial_members, cluster_identity.incarnations)
         self.loader, self._timing = ReplicaLoader(self), timing or timing_for(self.constants.election_timeout_ms)
+        self.quiescence = Quiescence(self, self._timing)
         self.gossip = Gossip(self, self.placement)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us)
@@ -641,6 +669,8 @@ class Driver:
         group = Group(self, name, ids.group_code(name), config, log=log, store=store, stores=self.stores, damage=damage)
         self.placement.update_members(name, config)
         self.build_machine(group)
+        self.quiescence.add(group)
+        self.quiescence.wake(self.placement.parent_of(name))  # it may have to build the store
         self.groups[group.code] = group
         self.dirty[group] = None
         self.router.add_local(name, lambda: log.leader or self.router.leader_after(name, log.epoch))
@@ -653,6 +683,7 @@ class Driver:
         self.log.info("%s: this node has started a replica", name)
 
     def remove_replica(self, code: int) -> None:
+        self.quiescence.remove(code)
         self.router.remove_local(self.groups.pop(code).group)
 
     def build_machine(self, group: Group) -> None:
@@ -777,17 +808,19 @@ class Driver:
 
     def on_peer_lost(self, peer: int) -> None:
         self.router.on_peer_lost(peer)
+        self.quiescence.on_peer_lost(peer)
         for group in self.groups.values():
             if not group.stopped:
                 group.on_peer_lost(peer)
         self.wake()
 
     def tick(self) -> None:
+        self.quiescence.before_tick()
         self.now += 1
         self.copy_limit.tick()
         clock_ms = self.clock.read_ms()
         self.counts.roll(self.env.monotonic_ms())
-        for group in self.groups.values():
+        for group in list(self.quiescence.awake.values()):
             if not group.stopped:
                 try:
                     group.tick(clock_ms)
@@ -869,6 +902,9 @@ class Driver:
             return
         if type(message) is MembersAnnouncement:
             self.placement.on_announcement(code, message)
+            return
+        if type(message) is NodeHeartbeat:
+            self.quiescence.on_heartbeat(sender, message)
             return
         if type(message) is AnnouncementsRequest:
             self.gossip.on_request(sender, message)

@@ -31,6 +31,10 @@ class LeaderRebalancer:
         """Notes that the preferred leader is silent or disconnected."""
         self._caught_up_ticks, self._is_due = 0, True
 
+    def is_idle(self, is_active: bool) -> bool:
+        """Returns whether ticks change nothing while the preferred leader stays active, or stays away."""
+        return not self._is_due if is_active else self._is_due and not self._caught_up_ticks
+
     def tick(self, is_active: bool, is_caught_up: bool, has_open_txns: bool) -> bool:
         """Returns whether to hand over to the preferred leader now. A tick in which that node answers but lags neither
         counts nor resets the wait. `has_open_txns` means that interactive transactions are open."""

@@ -77,6 +77,10 @@ class SnapshotTransfer:
             out.sender.tick()
             self._send_due(peer, out)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._outgoing and not self._lagging_peers()
+
     def oldest_slot(self) -> int | None:
         """Returns the slot after which the log is still needed by peers that are getting a copy or just got one."""
         slots = [slot for peer, slot in self._slots.items() if self._is_busy_with(peer)]

@@ -107,6 +107,7 @@ class Splitter:
         if group.served_epoch and group.group in group.driver.shards.names:
             can_split = len(group.driver.shards.slots_of(group.code)) > 1
             self._requested_until = group.now + REQUEST_TICKS if can_split else 0
+            group.wake()
 
     def tick(self) -> None:
         group, build = self._group, self._build

@@ -146,10 +146,7 @@ class RaftReplica(ReplicatedLog):
             self.become_follower(term, sender)
         assert self._leader in (None, sender), "a term has one leader"
         self._leader = sender
-        if self._last_contact != self.now:
-            self._last_contact = self.now
-            self.reset_election_timer()
-            self.election_at += self.timing.grace
+        self.on_contact(sender, 0)
         return True
 
     def _on_response(self, sender: int, message: Any) -> None:
@@ -171,6 +168,32 @@ class RaftReplica(ReplicatedLog):
         """Learns that an entry is chosen, before a heartbeat says so. A log that has it also has all earlier ones."""
         if isinstance(self.role, Follower) and position.slot > self.commit_index and self.log.has(*position):
             self.advance_commit(position.slot)
+
+    # -- for nodes/replicas/quiescence.py
+
+    def on_contact(self, peer: int, ago_ticks: int) -> None:
+        """Learns that `peer` still led or followed this replica at that time. This only moves timers."""
+        role, at = self.role, self.now - ago_ticks
+        if isinstance(role, Leader):
+            if peer in role.peers:
+                role.peers[peer].last_contact = max(role.peers[peer].last_contact, at)
+        elif peer == self._leader and at > self._last_contact:
+            self._last_contact = at
+            self.reset_election_timer()
+            self.election_at += self.timing.grace - ago_ticks
+
+    def skip(self, ticks: int) -> None:
+        """Catches up on the ticks that were left out."""
+        self.now += ticks
+
+    @property
+    def is_settled(self) -> bool:
+        """Returns whether this replica knows its leader, and has delivered all its entries."""
+        return self._leader is not None and self.delivered_slot == self.log.last_slot
+
+    def may_quiesce(self, live: list[int]) -> bool:
+        """Returns whether a settled replica needs no ticks while exactly these peers stay in contact."""
+        return self.role.may_quiesce(live) if isinstance(self.role, Leader) else self._leader in live
 
     # -- voting, in every role
 
@@ -983,6 +1006,17 @@ class Leader(Role):
             progress.probe_sent = False
         else:
             self.replica.outbox.sends.append((peer, self._append_message(progress.next_slot, 0)[0]))
+
+    def may_quiesce(self, live: list[int]) -> bool:
+        """The others must have timed out, so that `is_active` stays right without ticks."""
+        if self._transfer_to is not None or self.reads.is_running:
+            return False
+        for peer, progress in self.peers.items():
+            is_complete = progress.match_slot == self.replica.log.last_slot and not progress.probing
+            if not (is_complete if peer in live else not self._is_active(progress)):
+                return False
+        members = self.replica.members
+        return 1 + sum([peer in members.voters for peer in live]) >= members.quorum
 
     def is_caught_up(self, peer: int) -> bool:
         # A peer that has not answered yet is not caught up.

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from nodes.core.membership import ClusterMembership
 from nodes.core.paxos.messages import Nack
-from nodes.messages import LOG_MESSAGES, MembersAnnouncement, peer_codec
+from nodes.messages import LOG_MESSAGES, MembersAnnouncement, NodeHeartbeat, peer_codec
 from nodes.network.known_nodes import KnownNodes
+from nodes.replicas.quiescence import FOLLOWS, LEADS, claim_bit
 from tests.sim.env.timeline import MS, SECOND
 
 if TYPE_CHECKING:
@@ -84,6 +85,7 @@ class SimNetwork:
             cut = [item for item in items if self._is_cut(peer, item, network_faults)]
             self._cluster.log_drop(self._process.node.number, peer, cut, "lost: cut off")
             items = [item for item in items if not self._is_cut(peer, item, network_faults)]
+            items = [(code, self._without_cut_claims(peer, message)) for code, message in items]
         if network_faults.targeted_messages or network_faults.crash_at:
             items = self._apply_targeted_faults(peer, items, network_faults)
         if network_faults.late_duplicate_types:
@@ -116,6 +118,16 @@ class SimNetwork:
         if type(message) is MembersAnnouncement:
             return peer in network_faults.uninformed
         return type(message) in LOG_MESSAGES and (self._process.node.number, peer, code) in network_faults.cut_logs
+
+    def _without_cut_claims(self, peer: int, message: Any) -> Any:
+        """A claim stands for a message of a log, so it is cut like one."""
+        if not isinstance(message, NodeHeartbeat):
+            return message
+        claims = int.from_bytes(message.claims, "little")
+        for sender, receiver, code in self._cluster.network_faults.cut_logs:
+            if (sender, receiver) == (self._process.node.number, peer):
+                claims &= ~(claim_bit(code, LEADS) | claim_bit(code, FOLLOWS))
+        return NodeHeartbeat(claims.to_bytes(len(message.claims), "little"))
 
     def _apply_targeted_faults(
         self, peer: int, items: list[tuple[int, Any]], network_faults: NetworkFaults

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 UP, DOWN, PAUSED = "up", "down", "paused"
 LATE = 2 * MS  # normal delays are shorter
-HEARTBEATS = ("Heartbeat", "HeartbeatReply", "AnnouncementsRequest")
+HEARTBEATS = ("Heartbeat", "HeartbeatReply", "NodeHeartbeat", "AnnouncementsRequest")
 
 
 @dataclass(frozen=True)

@@ -186,6 +186,11 @@ class ShardState:
             watermarks.outcome_horizon if self.is_commit_group_of(txn) else watermarks.txn_horizon
         )
 
+    @property
+    def is_idle(self) -> bool:
+        """Returns whether no transaction is unfinished, and nothing has to be written or deleted."""
+        return not (self.prepared or self.spilled or self._needs_gc) and self.applied == self.engine.applied
+
     def tick(self, now: int) -> None:
         """Flushes when that is due, and deletes a batch of the data below the written watermarks."""
         self.watches.tick(now)

@@ -76,6 +76,15 @@ class ShardLeadership:
         self.acknowledged: dict[str, dict[bytes, None]] = {}  # commits to acknowledge at the next tick, by commit group
         self.fences: dict[bytes, list[TxnStatusRequest]] = {}
 
+    @property
+    def is_idle(self) -> bool:
+        participant, sequences = self.participant, self.sequences
+        if self.drain.state != OPEN:
+            return False
+        if participant.active or participant.locks.reservations or not participant.spiller.is_idle:
+            return False
+        return not (self.snapshots.waiting or self.acknowledged or sequences.reservations or sequences.waiting())
+
 
 class Shard:
     """Implements `StateMachine` (nodes/core/host.py)."""
@@ -181,6 +190,11 @@ class Shard:
             self._flush_acknowledged(self.leadership)
         self.gc.tick()
         self.state.tick(self.host.now)
+
+    def idle_until(self) -> int:
+        """Returns when `tick` next has something to do unless a message or an entry comes, or 0 for now."""
+        is_idle = self.state.is_idle and (self.leadership is None or self.leadership.is_idle)
+        return self.gc.due if is_idle else 0
 
     def flush(self) -> None:
         self.state.flush()
@@ -369,15 +383,15 @@ class GarbageCollector:
         self._state = state
         self._host = host
         self.retention = RetentionClock(host)
-        self._due = host.now + self._every_ticks()
+        self.due = host.now + self._every_ticks()
 
     def _every_ticks(self) -> int:
         return max(1, self._host.constants.watermark_every_ms // TICK_MS)
 
     def tick(self) -> None:
-        if self._host.now < self._due:
+        if self._host.now < self.due:
             return
-        self._due = self._host.now + self._every_ticks()
+        self.due = self._host.now + self._every_ticks()
         if self._state.split is not None:  # it stays as it is, so that all replicas build the same children
             self.retention.record(self._state.split.ts)
             return
@@ -407,6 +421,11 @@ class GarbageCollector:
         txn_horizon = max(watermarks.txn_horizon, min(id_horizon(constants.txn_age_max_ms), in_flight))
         outcome_horizon = max(watermarks.outcome_horizon, min(id_horizon(constants.outcomes_kept_ms), txn_horizon))
         horizon = max(watermarks.horizon, self.retention.history_horizon())
-        current = (watermarks.txn_horizon, watermarks.outcome_horizon, watermarks.horizon)
-        if (txn_horizon, outcome_horizon, horizon) != current:
+        newest = self._state.engine.newest_outcome()
+        newest_id = ids.time_of(newest) if newest else 0
+        if (  # a watermark that has passed all its data is not worth an entry
+            watermarks.txn_horizon < min(txn_horizon, newest_id)
+            or watermarks.outcome_horizon < min(outcome_horizon, newest_id)
+            or watermarks.horizon < min(horizon, watermarks.largest_ts)
+        ):
             self._host.propose(encode(AdvanceWatermarks(txn_horizon, outcome_horizon, horizon)))

@@ -20,6 +20,7 @@ class Watches:
         self._low_water_ts = newest  # any table may have changed up to this timestamp
         self._changed_at: dict[int, int] = {}
         self._waiting: dict[int, dict[tuple[int, int], int]] = {}  # the last tick of each watch, by table
+        self._sweep_at = 0
 
     def add(self, watch: WatchTable, now: int) -> None:
         if max(self._low_water_ts, self._changed_at.get(watch.table, 0)) > watch.ts:
@@ -40,8 +41,9 @@ class Watches:
             self.due.extend(self._waiting.popitem()[1])
 
     def tick(self, now: int) -> None:
-        if now % WATCH_TTL_TICKS:
+        if now < self._sweep_at:
             return
+        self._sweep_at = now + WATCH_TTL_TICKS
         for table, watches in list(self._waiting.items()):
             self._waiting[table] = {key: last for key, last in watches.items() if last > now}
             if not self._waiting[table]:

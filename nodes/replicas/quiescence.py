@@ -1,0 +1,178 @@
+"""Stops ticking the replicas of idle shards, and replaces their heartbeats by one for each node (decision 027).
+
+A `NodeHeartbeat` has two bits for each shard: "I lead you" and "I follow you". A replica makes this *claim* while all
+its entries are chosen and none is recent. To the election timers, a claim counts as a heartbeat or its reply. A replica
+*quiesces* when it has nothing to do and its partners make their claims. It wakes when
+
+- it gets a message or a request, or one of its timers is due,
+- a partner drops its claim, falls silent or loses its connection, or a silent one returns.
+
+Its log then catches up on the time, so its timeouts end when they would have ended anyway. Every heartbeat repeats all
+claims, so the next one makes up for a lost, late or doubled one.
+
+*Invariant*: a claim only moves timers. It chooses no entry and confirms no read, so safety does not depend on it.
+*Left out*: `s0` and the coordinator groups, whose number does not grow with the data.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import NamedTuple, cast
+
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.raft.replica import RaftReplica
+from nodes.core.replicated_log import Timing
+from nodes.messages import NodeHeartbeat
+from nodes.replicas.interfaces import LocalNode, Replica
+
+QUIET_TICKS = 20  # a replica makes no claim for this long after an entry
+LEADS, FOLLOWS = 0, 1
+
+
+def claim_bit(code: int, role: int) -> int:
+    return 1 << (2 * code + role)
+
+
+class _Peer:
+    """Holds sets of claims as bits."""
+
+    def __init__(self) -> None:
+        self.sent = 0
+        self.received = 0
+        self.received_at = 0
+        self.expected = 0  # quiescent replicas wake when one of these is missing
+        self.excused = 0  # quiescent leaders do without these, and wake when the peer returns
+        self.is_live = False
+
+
+class _Claim(NamedTuple):
+    """A replica sends `bit` to its partners, and expects `answer` from them."""
+
+    bit: int
+    answer: int
+    partners: tuple[int, ...]
+
+
+_NO_CLAIM = _Claim(0, 0, ())
+
+
+class Quiescence:
+    """`awake` has the replicas that need ticks, by their codes."""
+
+    def __init__(self, driver: LocalNode, timing: Timing) -> None:
+        self.awake: dict[int, Replica] = {}
+        self._driver = driver
+        self._timing = timing
+        self._peers: defaultdict[int, _Peer] = defaultdict(_Peer)
+        self._claims: dict[int, _Claim] = {}
+        self._quiesced_at: dict[int, int] = {}
+        self._alarms: dict[int, dict[int, None]] = {}  # the codes to wake for each tick
+
+    def add(self, group: Replica) -> None:
+        self.remove(group.code)
+        self.awake[group.code] = group
+
+    def remove(self, code: int) -> None:
+        self.wake(code)
+        self._set_claim(code, _NO_CLAIM)
+        self.awake.pop(code, None)
+
+    def wake(self, code: int) -> None:
+        """Must precede an event that reads or sets the timers of the log."""
+        if code not in self._quiesced_at:
+            return
+        group = self.awake[code] = self._driver.groups[code]
+        log, claim = cast(RaftReplica, group.log), self._claims[code]
+        log.skip(self._driver.now - self._quiesced_at.pop(code))
+        self._report_contacts(log, claim)
+        for node in claim.partners:
+            self._peers[node].expected &= ~claim.answer
+            self._peers[node].excused &= ~claim.answer
+
+    # -- other nodes
+
+    def on_heartbeat(self, sender: int, message: NodeHeartbeat) -> None:
+        peer, claims = self._peers[sender], int.from_bytes(message.claims, "little")
+        self._wake_all(peer.expected & ~claims)
+        self._wake_all(peer.excused)
+        peer.received = claims
+        peer.received_at = self._driver.now
+        peer.is_live = True
+
+    def on_peer_lost(self, node: int) -> None:
+        peer = self._peers[node]
+        self._wake_all(peer.expected)
+        peer.received = 0
+        peer.is_live = False
+
+    def _wake_all(self, claims: int) -> None:
+        while claims:
+            position = claims.bit_length() - 1
+            claims ^= 1 << position
+            self.wake(position // 2)
+
+    def _report_contacts(self, log: RaftReplica, claim: _Claim) -> None:
+        for node in claim.partners:
+            peer = self._peers[node]
+            if peer.received & claim.answer:
+                log.on_contact(node, self._driver.now - peer.received_at)
+
+    # -- time
+
+    def before_tick(self) -> None:
+        """Runs before the driver's time advances, so that a replica quiesces instead of sending a heartbeat."""
+        driver, timing = self._driver, self._timing
+        for code in self._alarms.pop(driver.now + 1, {}):
+            self.wake(code)
+        if not timing.is_heartbeat_tick(driver.now + 1):
+            return
+        silent_since = driver.now - timing.election_min + 2 * timing.heartbeat  # no timeout has ended yet
+        for node, peer in self._peers.items():
+            if peer.is_live and peer.received_at <= silent_since:
+                self.on_peer_lost(node)
+        for group in list(self.awake.values()):
+            log = group.log
+            if isinstance(log, RaftReplica) and group.group != SYSTEM_SHARD:
+                self._review(group, log)
+        for node, peer in self._peers.items():
+            if peer.sent or peer.received:  # even a heartbeat without claims tells a leader that this node is back
+                claims = peer.sent.to_bytes((peer.sent.bit_length() + 7) // 8, "little")
+                driver.send(node, SYSTEM_SHARD, NodeHeartbeat(claims))
+
+    def _review(self, group: Replica, log: RaftReplica) -> None:
+        """Renews the claim of a replica that is awake, and lets it quiesce if it can."""
+        code, now = group.code, self._driver.now
+        if now - group.applied_at < QUIET_TICKS or not log.is_settled:
+            self._set_claim(code, _NO_CLAIM)
+            return
+        if log.is_leader:
+            claim = _Claim(claim_bit(code, LEADS), claim_bit(code, FOLLOWS), log.members.others(log.me))
+        else:
+            claim = _Claim(claim_bit(code, FOLLOWS), claim_bit(code, LEADS), (group.leader,))
+        self._set_claim(code, claim)
+        self._report_contacts(log, claim)
+        live = [node for node in claim.partners if self._peers[node].is_live]
+        if all(self._peers[node].received & claim.answer for node in live) and log.may_quiesce(live):
+            due = group.idle_until()
+            if due > now + 1:
+                self._quiesce(code, claim, due)
+
+    def _quiesce(self, code: int, claim: _Claim, due: int) -> None:
+        del self.awake[code]
+        self._quiesced_at[code] = self._driver.now
+        self._alarms.setdefault(due, {})[code] = None
+        for node in claim.partners:
+            peer = self._peers[node]
+            if peer.is_live:
+                peer.expected |= claim.answer
+            else:
+                peer.excused |= claim.answer
+
+    def _set_claim(self, code: int, claim: _Claim) -> None:
+        old = self._claims.get(code, _NO_CLAIM)
+        if claim != old:
+            self._claims[code] = claim
+            for node in old.partners:
+                self._peers[node].sent &= ~old.bit
+            for node in claim.partners:
+                self._peers[node].sent |= claim.bit
