@@ -26,6 +26,7 @@ from nodes.sql.shard_map import ShardMap
 from txstore.protocol import ids
 
 POLL_TICKS = 10  # while there are commits above the point
+POLL_GROUPS = 32  # a poll wakes every shard, so each such number of groups adds one interval
 
 
 class RecoveryPoints:
@@ -65,7 +66,8 @@ class RecoveryPoints:
             self._follow_splits()
         if self._unapplied:
             self._advance()
-        if driver.now % POLL_TICKS == 0 and not self._is_drawing and self._is_poll_due():
+        intervals = 1 + len(self._closed) // POLL_GROUPS
+        if driver.now % (POLL_TICKS * intervals) == 0 and not self._is_drawing and self._is_poll_due(intervals):
             self._is_drawing = True
             self._polled_at = driver.now
             driver.timestamp(self._poll)
@@ -78,12 +80,13 @@ class RecoveryPoints:
         for name in self._shards.names:
             self._closed.setdefault(name, ClosedTimestampResponse(name, 0, 0))
 
-    def _is_poll_due(self) -> bool:
+    def _is_poll_due(self, intervals: int) -> bool:
         """The point also advances at rest, so that it stays within the history that the shards keep."""
         driver = self._driver
         if any(driver.applied_slot(name) < 0 for name in self._closed):
             return False
-        if driver.now - self._polled_at >= driver.constants.hold_every_ms // TICK_MS:
+        rest_ms = min(driver.constants.hold_every_ms * intervals, driver.constants.history_kept_ms // 4)
+        if driver.now - self._polled_at >= rest_ms // TICK_MS:
             return True
         machines = [group.machine for group in driver.groups.values()]
         return any(isinstance(each, Shard) and each.state.largest_ts > self._point.ts for each in machines)

@@ -12,10 +12,12 @@ import pytest
 from nodes.core.raft.messages import Heartbeat, TimeoutNow
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.messages import NodeHeartbeat, SplitRequest
+from nodes.replicas import quiescence
 from nodes.replicas.driver import Group
 from nodes.replicas.splitter import RETRY_TICKS
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.simulation import simulate
 
 S1 = 1
 TICK = TICK_MS * MS
@@ -162,3 +164,15 @@ def test_a_quiescent_shard_splits_although_its_first_try_fails() -> None:
         cluster.drivers()[0].to_leader("s1", SplitRequest())
         within(cluster, lambda: replica(cluster, 2).configuration.members.split, RETRY_TICKS + 10)
         within(cluster, lambda: all(each.applied_slot("s3") > 0 for each in cluster.drivers()), RETRY_TICKS + 10)
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("profile", ["crash", "disk", "late", "members", "mixed", "network", "partition", "pause"])
+def test_all_invariants_hold_if_replicas_quiesce_as_early_as_they_can(monkeypatch, seed: int, profile: str) -> None:
+    monkeypatch.setattr(quiescence, "QUIET_TICKS", 0)
+    monkeypatch.setattr("nodes.core.txn.participant.state.FLUSH_TICKS", 1)
+    original = quiescence.Quiescence._quiesce
+    with patch.object(quiescence.Quiescence, "_quiesce", autospec=True, side_effect=original) as quiesce:
+        assert not simulate(seed, profile).violation
+    assert quiesce.called
