@@ -70,10 +70,13 @@ class ConsistencyChecker:
         is_idle = group.now - group.applied_at > INTERVAL_TICKS
         return not is_idle or (group.now // INTERVAL_TICKS + group.code) % intervals == 0
 
-    def idle_until(self) -> int:
-        """Returns when `tick` may next have something to do, or 0 for now."""
+    def idle_until(self, limit: int) -> int:
+        """Returns when `tick` may next have something to do, or 0 for now, but at most `limit`."""
         group = self._group
-        return 0 if self._pending else group.now + INTERVAL_TICKS - (group.now + group.code) % INTERVAL_TICKS
+        if self._pending is not None:
+            return 0
+        due = group.now + INTERVAL_TICKS - (group.now + group.code) % INTERVAL_TICKS
+        return min(due, limit) if group.served_epoch else limit
 
     def receive(self, sender: int, message: Any) -> None:
         if isinstance(message, DigestRequest):

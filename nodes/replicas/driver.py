@@ -87,6 +87,7 @@ from nodes.replicas.compaction import Compaction
 from nodes.replicas.consistency_check import ConsistencyChecker
 from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.gossip import Gossip
+from nodes.replicas.interfaces import Replica
 from nodes.replicas.loader import ReplicaLoader
 from nodes.replicas.mover import Mover
 from nodes.replicas.placement import Placement
@@ -335,9 +336,9 @@ class Group:
         if self.log.is_leader:
             preferred = self.preferred
             stays = preferred == self.node or self.rebalancer.is_idle(self.log.is_active(preferred))
-            if not (self.served_epoch and stays):
+            if not (self.served_epoch and stays and self.driver.placement.is_announced(self)):
                 return 0
-        return min(cast(Shard, self.machine).idle_until(), self.consistency.idle_until())
+        return self.consistency.idle_until(cast(Shard, self.machine).idle_until())
 
     def wake(self) -> None:
         """Resumes the ticks of a quiescent replica."""
@@ -682,6 +683,10 @@ class Driver:
         self.loader.build(name, records)
         self.log.info("%s: this node has started a replica", name)
 
+    def awake_groups(self) -> list[Replica]:
+        """Returns the replicas that are neither stopped nor quiescent."""
+        return list(self.quiescence.awake.values())
+
     def remove_replica(self, code: int) -> None:
         self.quiescence.remove(code)
         self.router.remove_local(self.groups.pop(code).group)
@@ -820,7 +825,7 @@ class Driver:
         self.copy_limit.tick()
         clock_ms = self.clock.read_ms()
         self.counts.roll(self.env.monotonic_ms())
-        for group in list(self.quiescence.awake.values()):
+        for group in self.awake_groups():
             if not group.stopped:
                 try:
                     group.tick(clock_ms)

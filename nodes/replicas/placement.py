@@ -223,12 +223,12 @@ class Placement:
         if now % ANNOUNCE_TICKS == 0:
             self._announced.pop(SYSTEM_SHARD, None)  # it is repeated for nodes that know no running peer to ask
             self._reconcile()
-        for group in list(self.driver.groups.values()):
-            if not group.served_epoch or group.stopped:
-                continue
-            version = (group.configuration.slot, group.served_epoch)
-            if self._announced.get(group.group) != version and self.is_stable(group):
+        for group in self.driver.awake_groups():
+            if group.served_epoch and not self.is_announced(group) and self.is_stable(group):
                 self._announce(group)
+
+    def is_announced(self, group: Replica) -> bool:
+        return self._announced.get(group.group) == (group.configuration.slot, group.served_epoch)
 
     def _reconcile(self) -> None:
         """Acts on the announcements that came while a replica was being started or deleted."""

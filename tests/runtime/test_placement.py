@@ -32,7 +32,7 @@ def test_a_node_named_in_the_log_stays_admitted_despite_an_older_chosen_membersh
     log = SimpleNamespace(configuration=unchosen)
     group = SimpleNamespace(log=log, leader=1, served_epoch=0, stopped="")
     driver = SimpleNamespace(
-        node=2, now=0, router=Router(initial_voters), log=logging.getLogger("test"),
+        node=2, now=0, awake_groups=list, router=Router(initial_voters), log=logging.getLogger("test"),
         groups={ids.group_code(SYSTEM_SHARD): group}, network=SimpleNamespace(on_membership=announced.append),
     )  # fmt: skip
     placement = Placement(driver, initial_voters, initial_voters[SYSTEM_SHARD])  # type: ignore[arg-type]
