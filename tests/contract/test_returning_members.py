@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from nodes.core.membership import promoted, with_learner, without
+from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import LogPosition
 from tests.contract.log_cluster import LogCluster
 from tests.contract.test_members import Core, join, members, reconfigure, replace
@@ -112,3 +113,19 @@ def test_a_learner_with_all_entries_is_not_promoted_before_it_has_a_store(core: 
     assert cluster[1].progress()[3] == cluster[1].last_slot
     assert not cluster[1].is_caught_up(3)
     cluster.run_until(lambda: cluster[1].is_caught_up(3))
+
+
+def test_a_leader_does_not_quiesce_before_it_has_heard_of_a_learners_store() -> None:
+    """Only the answer to a heartbeat reports the store, so the learner would not be promoted."""
+    cluster = started(RaftReplica)
+    assert cluster.leave(3, remove(cluster, 3))
+    add_learner(cluster, 3)
+    start_without_store(cluster, 3)
+    for node in cluster.up() * 30:
+        cluster.tick(node)
+        cluster.deliver_all()
+    cluster.send_snapshots()
+    leader = cluster[1]
+    assert isinstance(leader, RaftReplica)
+    cluster.run_until(lambda: leader.may_quiesce([2, 3]))
+    assert leader.is_caught_up(3)

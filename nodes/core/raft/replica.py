@@ -1013,7 +1013,7 @@ class Leader(Role):
             return False
         for peer, progress in self.peers.items():
             is_complete = progress.match_slot == self.replica.log.last_slot and not progress.probing
-            if not (is_complete if peer in live else not self._is_active(progress)):
+            if not (is_complete and self.is_caught_up(peer) if peer in live else not self._is_active(progress)):
                 return False
         members = self.replica.members
         return 1 + sum([peer in members.voters for peer in live]) >= members.quorum
