@@ -101,6 +101,5 @@ class StateMachine(Protocol):
     def flush(self) -> None:
         """Writes all applied entries to the store."""
 
-    @property
-    def has_open_txns(self) -> bool:
-        """Returns whether a change of leader would abort open interactive transactions."""
+    def prepare_handover(self, transfer: Callable[[], None]) -> None:
+        """Calls `transfer` when a change of leader would abort no open transaction, unless an earlier call waits."""

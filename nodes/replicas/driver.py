@@ -317,8 +317,8 @@ class Group:
         if preferred != self.node:
             is_active = self.log.is_active(preferred)
             is_caught_up = self.log.is_caught_up(preferred)
-            if self.rebalancer.tick(is_active, is_caught_up, self.machine.has_open_txns):
-                self.transfer_leadership(preferred)
+            if self.rebalancer.tick(is_active, is_caught_up):
+                self.hand_over(preferred)
         self._is_apply_due = bool(self._unapplied)
         self.machine.tick()
         self.splitter.tick()
@@ -404,6 +404,11 @@ class Group:
         self.machine.flush_proposals()
         self.log.transfer(to)
         self._mark_dirty()
+
+    def hand_over(self, to: int) -> None:
+        """Transfers the leadership when the open transactions have ended, if `to` can still take it then."""
+        self.wake()
+        self.machine.prepare_handover(lambda: self.transfer_leadership(to) if self.log.is_caught_up(to) else None)
 
     def on_move_leader(self, message: MoveLeaderRequest) -> None:
         """Handles a handover request, which the gateway repeats until the new leader answers. Each request is tried in

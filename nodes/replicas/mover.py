@@ -69,4 +69,4 @@ class Mover:
         attempts, tick = self._handovers[move.id]
         if successors and self._driver.now - tick >= HAND_OVER_TICKS:
             self._handovers[move.id] = (attempts + 1, self._driver.now)
-            group.transfer_leadership(successors[attempts % len(successors)])
+            group.hand_over(successors[attempts % len(successors)])

@@ -4,15 +4,12 @@ A replica that was elected while the preferred leader was away hands back once t
 almost caught up for a while. After a deliberate handover, by an operator or a node that is low on disk space, the
 leadership stays where it is until the preferred leader has been away.
 
-The wait doubles after each return, so a preferred leader that keeps stalling gets the group less and less often. A
-handover aborts open interactive transactions, so they extend the wait, but only by OPEN_TXN_GRACE: there may always be
-one.
+The wait doubles after each return, so a preferred leader that keeps stalling gets the group less and less often.
 """
 
 from __future__ import annotations
 
 MAX_BACKOFF_FACTOR = 64
-OPEN_TXN_GRACE = 12  # in multiples of `after`
 
 
 class LeaderRebalancer:
@@ -35,15 +32,14 @@ class LeaderRebalancer:
         """Returns whether ticks change nothing while the preferred leader stays active, or stays away."""
         return not self._is_due if is_active else self._is_due and not self._caught_up_ticks
 
-    def tick(self, is_active: bool, is_caught_up: bool, has_open_txns: bool) -> bool:
+    def tick(self, is_active: bool, is_caught_up: bool) -> bool:
         """Returns whether to hand over to the preferred leader now. A tick in which that node answers but lags neither
-        counts nor resets the wait. `has_open_txns` means that interactive transactions are open."""
+        counts nor resets the wait."""
         if not is_active:
             self.on_unreachable()
         elif is_caught_up:
             self._caught_up_ticks += 1
-        grace = OPEN_TXN_GRACE * self._after if has_open_txns else 0
-        if not (is_caught_up and self._is_due and self._caught_up_ticks >= self._wait + grace):
+        if not (is_caught_up and self._is_due and self._caught_up_ticks >= self._wait):
             return False
         self._caught_up_ticks = 0
         self._wait = min(self._wait * 2, self._after * MAX_BACKOFF_FACTOR)

@@ -235,3 +235,23 @@ def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_delete
             cluster.start(node)
         assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM + 2]]
         assert not any(ids.group_code("s1") in driver.groups for driver in cluster.drivers())
+
+
+def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> None:
+    with lockstep(*TABLE) as cluster:
+        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        updates = [f"UPDATE t SET n = n + 1 WHERE id = {id}" for id in ids_on(1)]
+        long = begin(client, updates[0])
+        leader.hand_over(3)
+        cluster.run(1_200 * MS)
+        short = begin(client, updates[1])
+        assert isinstance(call(client, long, COMMIT), Reply)
+        cluster.run_until(lambda: leader.machine.leadership.drain.state == DRAINING)
+        assert client.rows(updates[2], timeout_ms=100) == []
+        new, responses = begin(client), list[Any]()
+        client.driver.gateway.interactive.handle(TxnRequest(0, new, RUN, 0, [Statement(updates[3])]), responses.append)
+        assert isinstance(call(client, short, COMMIT), Reply)
+        cluster.run_until(lambda: responses)
+        assert cluster.leader_of("s1").node == 3
+        assert isinstance(call(client, new, COMMIT), Reply)
+        assert rows(client, TOTAL) == [[ROWS, SUM + 4]]

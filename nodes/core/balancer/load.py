@@ -23,7 +23,7 @@ class LoadMeter:
     def count(self, request: Any) -> None:
         self.requests += 1
         if self.requests % SAMPLE_EVERY == 0:
-            fragments = request.fragments[:1] if isinstance(request, Execute | SnapshotRead) else []
+            fragments = request.fragments if isinstance(request, Execute | SnapshotRead) else []
             self._keys.append(next((lock.key for each in fragments for lock in each.locks if lock.key), b""))
 
     def take(self) -> int:

@@ -123,9 +123,8 @@ class Coordinator:
         self.leadership.keys.end()
         self.leadership = None  # gateways ask the next leader under the same id
 
-    @property
-    def has_open_txns(self) -> bool:
-        return False
+    def prepare_handover(self, transfer: Callable[[], None]) -> None:
+        transfer()
 
     def receive(self, sender: int, message: Any) -> None:
         handler = self._handlers.get(type(message))

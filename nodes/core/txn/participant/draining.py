@@ -5,6 +5,7 @@
       └────────────────────────────────┴─── the pause is over ─────┘                             │
       └───────────────────────────────────────────────────────────────────────────── `reopen` ───┘
 
+A handover loses only the transactions that run in steps, so it neither awaits nor holds the others.
 After trying for `drain_timeout_ms`, it aborts the transactions that a new leader would also abort. It spares those that
 lock a whole table, because a schema change or a large transaction would lose much work.
 
@@ -51,10 +52,11 @@ class Drain:
         self._callback: Callable[[], None] | None = None
         self._earlier: list[bytes] = []  # the transactions at the last look
         self._due_at = self._aborts_from = 0
+        self._is_handover = False
 
     @property
     def is_requested(self) -> bool:
-        return self._callback is not None
+        return self._callback is not None or self.state != OPEN
 
     def request(self, callback: Callable[[], None]) -> None:
         """Calls `callback` whenever the shard becomes DRAINED, until `reopen`."""
@@ -63,19 +65,25 @@ class Drain:
         self._due_at = self._host.now + (PAUSE_TICKS if self._earlier else 0)
         self._aborts_from = self._host.now + self._host.constants.drain_timeout_ms // TICK_MS
 
+    def request_handover(self, transfer: Callable[[], None]) -> None:
+        """Calls `transfer` once, when no transaction is open. New ones wait for the rest of that pause."""
+        self._is_handover = True
+        self.request(transfer)
+        self.tick()
+
     def keep_closed(self) -> None:
         assert self.state == DRAINED, "only a drained shard closes"
         self.state = CLOSED
 
     def reopen(self) -> None:
-        self._callback = None
+        self._callback, self._is_handover = None, False
         self._end_pause()
 
     def holds(self, message: Any) -> bool:
         """Returns whether the message has to wait. Call it only if the shard is not OPEN."""
         if isinstance(message, Execute):
             is_known = message.txn in self._participant.active or message.txn in self._participant.state.prepared
-            must_wait = not is_known and message.step <= 1
+            must_wait = not is_known and message.step <= 1 and (message.step > 0 or not self._is_handover)
         else:
             must_wait = self.state != DRAINING and type(message) in _READS
         if must_wait:
@@ -84,9 +92,12 @@ class Drain:
 
     def tick(self) -> None:
         now = self._host.now
-        if self._callback is None or self.state == CLOSED:
+        if not self.is_requested or self.state == CLOSED:
             return
-        if now >= self._due_at:
+        if self._callback is None:
+            if now >= self._due_at:
+                self.reopen()
+        elif now >= self._due_at:
             self._try_pause() if self.state == OPEN else self._end_pause()
         elif self.state == DRAINING and now >= self._due_at - PAUSE_TICKS // 2 and self._may_abort():
             self._abort_all()
@@ -94,13 +105,20 @@ class Drain:
 
     def check(self) -> None:
         """Notices that the last transaction has ended."""
-        if self.state == DRAINING and self._callback is not None and not (self._txns() or self._sequences.waiting()):
+        if self.state != DRAINING or self._callback is None or self._txns():
+            return
+        if self._is_handover:
+            transfer, self._callback = self._callback, None
+            transfer()
+        elif not self._sequences.waiting():
             self.state = DRAINED
             self._sequences.suspend()
             self._callback()
 
     def _txns(self) -> list[bytes]:
         participant = self._participant
+        if self._is_handover:
+            return participant.interactive.open_txns
         return [*participant.active, *participant.state.prepared, *participant.state.spilled, *participant.spiller.txns]
 
     def _try_pause(self) -> None:

@@ -733,8 +733,8 @@ class StepRunner:
         return self._last_incarnation
 
     @property
-    def is_any_open(self) -> bool:
-        return bool(self._tentative) or any(each.incarnation for each in self._participant.active.values())
+    def open_txns(self) -> list[bytes]:
+        return [*self._tentative, *[txn for txn, each in self._participant.active.items() if each.incarnation]]
 
     def on_step(self, message: Execute) -> None:
         participant = self._participant

@@ -79,7 +79,7 @@ class ShardLeadership:
     @property
     def is_idle(self) -> bool:
         participant, sequences = self.participant, self.sequences
-        if self.drain.state != OPEN:
+        if self.drain.is_requested:
             return False
         if participant.active or participant.locks.reservations or not participant.spiller.is_idle:
             return False
@@ -154,9 +154,9 @@ class Shard:
         outcome_horizon = retention.id_horizon(self.host.constants.outcomes_kept_ms)
         return split is not None and min(outcome_horizon, retention.history_horizon()) >= split.ts
 
-    @property
-    def has_open_txns(self) -> bool:
-        return self.leadership is not None and self.leadership.participant.interactive.is_any_open
+    def prepare_handover(self, transfer: Callable[[], None]) -> None:
+        if self.leadership is not None and not self.leadership.drain.is_requested:
+            self.leadership.drain.request_handover(transfer)
 
     def receive(self, sender: int, message: Any) -> None:
         if type(message) is SnapshotRead and message.slot:
