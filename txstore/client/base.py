@@ -412,9 +412,9 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         BadRequest with the reason. Unless the balancer is paused, it evens out an imbalance that this causes."""
         return await self._order(MoveReplica(group, source, target), timeout)
 
-    async def configure_balancer(self, timeout: float | None = None, **changes: int) -> PlacementView:
+    async def configure_balancer(self, /, timeout: float | None = None, **changes: int) -> PlacementView:
         """Changes fields of BalancerSettings, as in `is_paused=True` or `replicas=5`. Raises BadRequest."""
-        if not all(isinstance(value, int) and 0 <= value < 1 << 63 for value in changes.values()):
+        if not all(type(value) in (int, bool) and 0 <= value < 1 << 63 for value in changes.values()):
             raise BadRequest(f"the balancer's settings are whole numbers from 0 on, unlike {changes}; nothing happened")
         return await self._order(ChangeSettings(changes), timeout)
 
