@@ -74,6 +74,14 @@ def test_requests_for_timestamps_share_quorum_rounds_but_none_that_began_before_
         cluster.run_until(lambda: len(issued) == 10)
 
 
+def test_a_check_of_the_catalog_involves_only_the_voters_of_s0() -> None:
+    with lockstep(nodes=7) as cluster:
+        leader, errors, sent = cluster.drivers()[0], list[Any](), record_messages(cluster)
+        leader.gateway.rpc.refresh_catalog(leader.now + 10, errors.append)
+        cluster.run(MS // 10)
+        assert (errors, {peer for peer, group, _ in sent if group == "s0"}) == ([None], {1, 2, 3, 4, 5})
+
+
 def test_a_join_over_many_shards_asks_only_those_that_have_its_rows() -> None:
     with lockstep(*SETUP, nodes=6, shards=MAX_SHARDS + 1) as cluster:
         sent = record_messages(cluster)

@@ -938,9 +938,8 @@ class Leader(Role):
     def flush(self) -> None:
         if self.reads.has_requests:
             self.reads.begin(max(self.replica.commit_index, self.noop_slot))
-            self._heartbeat_due = True
-        if self._heartbeat_due:
-            self._heartbeat_due = False
+            self._send_heartbeats()
+        elif self._heartbeat_due:
             self._send_heartbeats()
         batches: _Batches = {}
         for peer, progress in self.peers.items():
@@ -961,10 +960,13 @@ class Leader(Role):
         return self.replica.majority_of([self.reads.round, *rounds])
 
     def _send_heartbeats(self) -> None:
+        """A read's round leaves out the learners for which it has no news, because `s0` has one on nearly all nodes."""
         replica = self.replica
         for peer, progress in self.peers.items():
             commit = min(replica.commit_index, progress.match_slot)
-            replica.outbox.sends.append((peer, Heartbeat(replica.term, commit, self.reads.round)))
+            if self._heartbeat_due or peer in replica.members.voters or progress.deliverable_slot < commit:
+                replica.outbox.sends.append((peer, Heartbeat(replica.term, commit, self.reads.round)))
+        self._heartbeat_due = False
 
     def _replicate(self, peer: int, progress: Progress, batches: _Batches) -> None:
         """Sends `peer` as many entries as its window allows. Peers at the same slot share one message object."""
