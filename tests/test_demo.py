@@ -102,7 +102,9 @@ def test_refused_and_unknown_transfers_are_counted_separately() -> None:
 
 STATUS = {
     "nodes": [{"node": node, "name": f"n{node}", "up": True} for node in (1, 2, 3)],
-    "groups": [{"group": f"s{number}", "leader": leader} for number, leader in enumerate((1, 2, 2, 3))],
+    "groups": [
+        {"group": f"s{number}", "leader": leader, "members": [1, 2, 3]} for number, leader in enumerate((1, 2, 2, 3))
+    ],
 }
 
 
@@ -169,11 +171,9 @@ def test_no_node_is_killed_unless_it_will_be_restarted(data_dir: DataDir) -> Non
         holder.communicate()
 
 
-def test_no_node_is_killed_if_the_cluster_cannot_spare_it(tmp_path: Path, data_dir: DataDir) -> None:
-    single = DataDir(tmp_path / "single")
-    single.create(Topology(replicas=1), {node: f"127.0.0.1:{7100 + node}" for node in (1, 2, 3)})
-    with up.lock(single), pytest.raises(NoVictim, match="1 of the 3 replicas"):
-        victim.find(single, STATUS)
+def test_no_node_is_killed_if_the_cluster_cannot_spare_it(data_dir: DataDir) -> None:
+    with up.lock(data_dir), pytest.raises(NoVictim, match="1 of the 3 replicas"):
+        victim.find(data_dir, {**STATUS, "groups": [{"group": "s1", "leader": 1, "members": [1]}]})
     nodes = [{**STATUS["nodes"][0], "up": False}, *STATUS["nodes"][1:]]
     with up.lock(data_dir), pytest.raises(NoVictim, match="n1"):
         victim.find(data_dir, {**STATUS, "nodes": nodes})

@@ -282,7 +282,7 @@ class Survivor:
             return members
         joined = tuple(each for each in self.membership.joined if each.node == self._node)
         deleted = {shard: ts for shard, ts in self._splits.items() if ids.group_name(shard) not in self._replicas}
-        return replace(members, membership=ClusterMembership(joined, {}, removed, deleted))
+        return replace(members, membership=ClusterMembership(joined, {}, removed, deleted, self.membership.settings))
 
 
 def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list[int]], skipped: int, ts: int) -> None:

@@ -304,6 +304,7 @@ def test_a_shard_is_not_moved_and_split_at_once_and_a_needed_host_is_not_removed
         (SplitShard("s1"), "being moved"),
         (MoveReplica("s2", 1, 4), "being split"),
         (MembershipCommand(REMOVE, 2), "2 hosts for 3 replicas"),
+        (MembershipCommand(REPLACE, 2, 4), "2 hosts for 3 replicas"),
     ):
         with pytest.raises(BadRequest, match=reason):
             model.order(order)

@@ -73,7 +73,7 @@ class Membership:
             is_one_for_one = all(each.nodes == 1 for each in (host, *self._data_dir.hosts()))
             staying = len(status["nodes"]) - len(status["leaving"])
             with store.operator_client() as operator:
-                if is_one_for_one and staying > self._data_dir.topology().replicas:
+                if is_one_for_one and staying > operator.placement().settings.replicas:
                     operator.replace_node(former[0], host.node)
                 else:  # the balancer chooses the nodes that fill the vacancies
                     operator.remove_node(former[0], True)

@@ -52,9 +52,8 @@ def _refusal(message: str) -> BadRequest:
 def _check_removal(before: Constraints, after: Constraints, command: MembershipCommand) -> None:
     """Removing a node that is down endangers no majority, because it is part of none."""
     name, hosts = node_name(command.node), after.host_count(after.staying)
-    if hosts < min(after.replicas, before.host_count(before.staying)) and not (
-        command.allow_fewer or command.successor
-    ):
+    former_hosts = before.host_count([node for node in before.staying if node != command.successor])
+    if hosts < min(after.replicas, former_hosts) and not command.allow_fewer:
         message = f"without {name} there are {hosts} hosts for {after.replicas} replicas of each group"
         raise _refusal(f"{message}: add a node on another host, or ask for fewer replicas")
     for group in after.state.groups.values():

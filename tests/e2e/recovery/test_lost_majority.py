@@ -92,6 +92,7 @@ def grow(cluster: LocalCluster, *nodes: int) -> None:
             eventually(lambda: operator.status()["waiting"])
             operator.add_node(node)
         eventually(lambda: all(len(each["members"]) == 3 for each in operator.status()["groups"]))
+        eventually(lambda: operator.placement().is_settled)
     cluster.stabilize()
 
 

@@ -18,7 +18,11 @@ def prepared_shards(client: Cluster) -> set[str]:
 
 def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_shards(tmp_path: Path) -> None:
     """With five nodes, the coordinator group can lose its majority while two shards keep theirs."""
-    with running_cluster(tmp_path, nodes=5, shards=5, restart_s=None) as cluster, ThreadPoolExecutor(1) as thread:
+    no_moves = {"rebalance_after_ms": 3_600_000}
+    with (
+        running_cluster(tmp_path, no_moves, nodes=5, shards=5, restart_s=None) as cluster,
+        ThreadPoolExecutor(1) as thread,
+    ):
         members = {group["group"]: group["members"] for group in cluster.status()["groups"]}
         coordinators = members["c1"][:2]
         others = [node for node in cluster.node_ids if node not in coordinators]

@@ -40,7 +40,7 @@ class Victim:
 def find(data_dir: DataDir, status: dict[str, Any]) -> Victim:
     """Returns the node that leads the most groups. Raises NoVictim if none may be killed."""
     supervisor = _supervisor(data_dir)
-    replicas = data_dir.topology().replicas
+    replicas = min(len(group["members"]) for group in status["groups"])
     if replicas < MIN_REPLICAS:
         raise NoVictim(f"a group has {replicas} of the {MIN_REPLICAS} replicas that it needs to go on without one")
     down = [node["name"] for node in status["nodes"] if not node["up"]]
