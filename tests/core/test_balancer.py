@@ -308,3 +308,12 @@ def test_a_shard_is_not_moved_and_split_at_once_and_a_needed_host_is_not_removed
     ):
         with pytest.raises(BadRequest, match=reason):
             model.order(order)
+
+
+def test_a_split_that_waits_does_not_hold_up_the_rebuilding_of_a_dead_node() -> None:
+    model = Model(nodes=5)
+    model.configure(max_moves=1)
+    model.order(SplitShard("s1"))
+    dead = min(set(model.nodes) - set(model.groups["s1"].voters))
+    model.add(dead, down_ms=DEAD_MS)
+    assert [move.source for move in model.plan()] == [0, dead]

@@ -32,13 +32,21 @@ ENDED_KEPT = 20
 
 def next_move(state: ClusterState) -> Move | None:
     """Returns the move or split that should begin now. Moves of groups without a leader copy nothing, and so do not
-    count towards the limit."""
+    count towards the limit. Neither do splits and handovers for a lost replica: they may await a long transaction."""
     running = [move for move in state.membership.moves if state.groups[move.group].leader]
-    if len(running) < state.membership.settings.max_moves:
+    copying = [
+        move for move in running if _is_rebuild(state, move) or {*move.voters} - {*state.groups[move.group].voters}
+    ]
+    limit = state.membership.settings.max_moves
+    if len(copying) < limit:
         for finding in Planner(state).findings():
             if isinstance(finding, Move):
-                return finding
+                return finding if _is_rebuild(state, finding) or len(running) < limit else None
     return None
+
+
+def _is_rebuild(state: ClusterState, move: Move) -> bool:
+    return move.source in state.groups[move.group].unavailable
 
 
 def advance(state: ClusterState) -> Members:
