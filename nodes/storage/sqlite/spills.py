@@ -14,8 +14,10 @@ has passed its end.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
+import apsw
 import msgspec
 
 from nodes.core.engine import SpillInfo
@@ -37,6 +39,8 @@ _HIDDEN_FROM = "SELECT begin FROM engine_hidden WHERE table_id = ?1 AND begin <=
 _OPEN_TABLES = """
 SELECT txn, table_id, (SELECT max(number) FROM engine_spills WHERE txn = hidden.txn) FROM engine_hidden AS hidden
 WHERE end = ? ORDER BY txn, table_id"""
+_OPEN_SPILLS = """
+SELECT rowid, table_id, keys FROM main.engine_spills WHERE txn IN (SELECT txn FROM main.engine_hidden WHERE end = ?)"""
 _DELETE_SPILLS = """
 DELETE FROM engine_spills WHERE rowid IN (
     SELECT rowid FROM engine_spills WHERE txn IN (SELECT txn FROM engine_hidden WHERE end <= ?) LIMIT ?)"""
@@ -149,6 +153,19 @@ def _restore(connection: SqliteConnection, layout: Layout, ts: int) -> None:
     finally:
         connection.skips_checks = False
     connection.execute(layout.unarchive, (ts,))
+
+
+def adapt_to_copy(db: apsw.Connection, filters: Mapping[int, Callable[[Sequence[Any]], bool]]) -> None:
+    """Lets a copy undo the open spills, although it has only the keys that pass each table's filter. Its rows were all
+    written anew, so they have values for the columns that a rollback would remove."""
+    has_spills = db.table_exists("main", "engine_spills")
+    for rowid, table, record in list(db.execute(_OPEN_SPILLS, (UNCOMMITTED,))) if has_spills else []:
+        if table == _DDL:
+            tables = msgspec.msgpack.decode(record, type=SpilledDdl).tables
+            adapted = msgspec.msgpack.encode(SpilledDdl(tables, written=tables))
+        else:
+            adapted = msgspec.msgpack.encode([key for key in msgspec.msgpack.decode(record) if filters[table](key)])
+        db.execute("UPDATE main.engine_spills SET keys = ? WHERE rowid = ?", (adapted, rowid))
 
 
 def forget_after(connection: SqliteConnection, ts: int) -> None:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nodes.core.engine import CHILD_BASE_SLOT
 from nodes.sql import keys
-from nodes.sql.schema import UNCOMMITTED, Image, TableDef, quote
+from nodes.sql.schema import Image, TableDef, quote
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.connection import enable_checksums, require_checksums
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -27,9 +27,6 @@ from nodes.storage.sqlite.layout import Layout, layout_of
 
 _LEFT_EMPTY = ("engine_prepared", "engine_outcome", "engine_home_outcome")
 _SCHEMA = "SELECT type, name, sql FROM parent.sqlite_schema WHERE sql NOT NULL AND name <> 'group_members'"
-_OPEN_SPILLS = """
-SELECT rowid, table_id, keys FROM main.engine_spills
-WHERE table_id > 0 AND txn IN (SELECT txn FROM main.engine_hidden WHERE end = ?)"""
 
 
 class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
@@ -84,10 +81,7 @@ def _copy(db: apsw.Connection, slots: range) -> None:
     for name in [name for kind, name, _ in schema if kind == "table" and name not in _LEFT_EMPTY]:
         condition = _condition(owners[name]) if name in owners else "true"
         db.execute(f"INSERT INTO main.{quote(name)} SELECT * FROM parent.{quote(name)} WHERE {condition}")
-    has_spills = db.table_exists("main", "engine_spills")
-    for rowid, id, encoded in list(db.execute(_OPEN_SPILLS, (UNCOMMITTED,))) if has_spills else []:
-        kept = msgspec.msgpack.encode([key for key in msgspec.msgpack.decode(encoded) if filters[id](key)])
-        db.execute("UPDATE main.engine_spills SET keys = ? WHERE rowid = ?", (kept, rowid))
+    spills.adapt_to_copy(db, filters)
     db.execute("PRAGMA writable_schema = ON")
     rowids = dict(list(db.execute("SELECT name, rowid FROM main.sqlite_schema")))
     for _, name, sql in schema:
