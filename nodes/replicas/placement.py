@@ -18,7 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.engine import CHILD_BASE_SLOT, Store
+from nodes.core.engine import CHILD_BASE_SLOT, Store, StoreBlocked
 from nodes.core.membership import (
     ChangeRefused,
     ClusterMembership,
@@ -66,6 +66,7 @@ class Placement:
             str, MembersAnnouncement
         ] = {}  # the newest announcements since startup, including our own
         self._joining: dict[int, ReplicaAdded] = {}
+        self._blocked: list[int] = []  # those of them whose stores could not be created
         self.announced_count = 0  # it rises when this node begins to lead a group, or such a group has new members
         self._connected_slot = 0  # the network knows the nodes that joined up to this slot of `s0`, chosen or not
 
@@ -186,6 +187,8 @@ class Placement:
                     ids.group_name(child), Configuration(CHILD_BASE_SLOT, Members(members.split.voters))
                 )
                 driver.env.call_soon(partial(self._start_child, child))
+        for move in members.membership.moves:  # after a restart, nobody may be left to announce that group
+            self.on_retired(self.parent_of(move.group))
         for shard in members.membership.deleted:
             self.on_retired(shard)
             if self._configs.pop(ids.group_name(shard), None) is not None:
@@ -232,6 +235,9 @@ class Placement:
 
     def _reconcile(self) -> None:
         """Acts on the announcements that came while a replica was being started or deleted."""
+        blocked, self._blocked = self._blocked, []
+        for code in blocked:
+            self._join(code)
         for name, message in self.announcements().items():
             code = ids.group_code(name)
             if (self.driver.node in message.members.all) != (code in self.driver.groups):
@@ -298,17 +304,23 @@ class Placement:
     def _begin(self, code: int, message: MembersAnnouncement) -> None:
         if code in self._joining or code in self._dropping:
             return
-        joined = self._joining[code] = ReplicaAdded(message.slot, message.members)
+        self._joining[code] = ReplicaAdded(message.slot, message.members)
+        self._persist(code, partial(self._join, code))
 
-        def durable() -> None:
-            del self._joining[code]
-            self.removed_at.pop(code, None)
+    def _join(self, code: int) -> None:
+        """Starts a replica that the journal has. Without disk space or descriptors, a later tick tries again."""
+        try:
             if code not in self.driver.groups:
-                self.driver.join(code, [joined, *self._tombstones.pop(code, ())])
-            if code in self.membership.deleted:
-                self._delete(code)
-
-        self._persist(code, durable)
+                self.driver.join(code, [self._joining[code], *self._tombstones.get(code, ())])
+        except (OSError, StoreBlocked) as error:
+            self.driver.log.error("%s: the local replica cannot start yet: %s", ids.group_name(code), error)
+            self._blocked.append(code)
+            return
+        del self._joining[code]
+        self.removed_at.pop(code, None)
+        self._tombstones.pop(code, None)
+        if code in self.membership.deleted:
+            self._delete(code)
 
     def _leave(self, group: Replica, slot: int) -> None:
         driver, store = self.driver, group.store

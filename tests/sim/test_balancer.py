@@ -266,3 +266,21 @@ def test_a_hot_shard_splits_unless_one_key_makes_it_hot(keys: int) -> None:
         view = operator.order(None)
         assert any(move.kind == placement.SPLIT for move in view.moves) == (keys > 1)
         assert any("for one key" in each.message for each in view.obstacles) == (keys == 1)
+
+
+def test_after_a_restart_the_balancer_goes_on_without_news_of_a_moving_child() -> None:
+    with with_spare_node() as (cluster, operator):
+        operator.configure(replicas=1)
+        operator.settle()
+        for order in (MoveReplica("s1", 2, 4), SplitShard("s1")):
+            operator.order(order)
+            operator.settle()
+        operator.order(MoveReplica("s3", 4, 3))
+        for node in (1, 2, 3, 4):
+            cluster.crash(node)
+        for node in (1, 2):
+            cluster.start(node)
+        assert operator.order(None).moves[0].phase == "waiting for a leader"
+        for node in (3, 4):
+            cluster.start(node)
+        assert operator.settle().moves[0].state == placement.DONE

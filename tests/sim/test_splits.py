@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
+from nodes.core.engine import StoreBlocked
 from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.core.txn.messages import Decide
 from nodes.core.txn.participant.draining import CLOSED, DRAINING
@@ -255,3 +257,25 @@ def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> Non
         assert cluster.leader_of("s1").node == 3
         assert isinstance(call(client, new, COMMIT), Reply)
         assert rows(client, TOTAL) == [[ROWS, SUM + 4]]
+
+
+def test_a_column_that_is_rolled_back_after_the_copy_leaves_no_values_to_the_next_one() -> None:
+    with lockstep(*TABLE) as cluster:
+        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        id = begin(client, "ALTER TABLE t ADD m INT DEFAULT 1000", "SELECT * FROM t")
+        cluster.request_split("s1")
+        cluster.run_until(lambda: leader.splitter.phase == "waiting for open transactions")
+        call(client, id, ROLLBACK)
+        cluster.split("s1")
+        client.rounds("ALTER TABLE t ADD k INT DEFAULT 1")
+        assert rows(Client(cluster, leader.node), "SELECT sum(k) FROM t") == [[ROWS]]
+
+
+def test_a_node_that_cannot_create_the_children_runs_on_and_tries_again() -> None:
+    with lockstep(*TABLE) as cluster:
+        driver = cluster.drivers()[2]
+        with patch.object(driver.stores, "open", side_effect=StoreBlocked("the disk is full")):
+            cluster.split("s1")
+            assert rows(Client(cluster, 3), TOTAL) == [[ROWS, SUM]]
+        cluster.run_until(lambda: driver.applied_slot("s3") > 0)
+        assert [row[0] for row in stored(cluster, 3)[0]] == ids_on(3)
