@@ -20,6 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -340,6 +341,21 @@ class LocalCluster:
             for group in operator.status()["groups"]:
                 if group["leader"] != group["members"][0]:
                     operator.transfer_leader(group["group"], group["members"][0])
+
+    def split(self, *shards: str) -> None:
+        """Splits these shards in turn, and waits until each node routes to their children."""
+
+        def knows(node: int, shard: str) -> bool:
+            with self.client(node) as client:
+                return shard not in [each.name for each in client.shards()]
+
+        self.is_dirty = True
+        with self.operator() as operator:
+            for shard in shards:
+                operator.split_shard(shard)
+                for node in self.node_ids:
+                    eventually(partial(knows, node, shard))
+                eventually(lambda: not operator.placement().moves)
 
     def wait_unlocked(self) -> None:
         """Waits for the locks of ended transactions, because a rollback is answered before the shards release them.

@@ -50,6 +50,17 @@ class TransferLoad:
                 self.committed.add(entry)
 
 
+def whole_transfers(client: Cluster) -> set[int]:
+    """Asserts that the ledger explains every balance, and returns its ids."""
+    ledger = client.query("SELECT id, source, target, amount FROM ledger")[:]
+    balances = dict.fromkeys(range(1, bank.ACCOUNTS + 1), bank.START_BALANCE)
+    for _, source, target, amount in ledger:
+        balances[source] -= amount
+        balances[target] += amount
+    assert dict(client.query(bank.READ_ACCOUNTS)[:]) == balances
+    return {id for id, *_ in ledger}
+
+
 def verify(client: Cluster, transfer_load: TransferLoad) -> None:
     """Asserts that each acknowledged transfer happened once, no refused one happened, and the total is unchanged."""
     reply = client.submit(bank.read_request((bank.READ_ACCOUNTS, []), ("SELECT id FROM ledger", [])))

@@ -491,6 +491,23 @@ def test_a_large_transaction_is_archived_only_at_its_commit(source: Cluster, arc
 
 
 @pytest.mark.long
+def test_the_log_has_no_gap_across_splits(archive: Archive, tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "home", nodes=1, shards=1, replicas=1) as cluster, cluster.client() as client:
+        run(client, "CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t SELECT generate_series(1, 3000), 0")
+        (_, log), replies = start_log(client, archive), []
+        for shard in ("s1", "s2"):
+            replies += [run(client, f"UPDATE t SET n = n + 1 WHERE {each}") for each in ("id = 1", "true")]
+            cluster.split(shard)
+        log.extend()
+        dump.back_up(client, archive, ParallelJobs(1, lambda *_: cluster.split("s3")))
+        replies.append(run(client, "DELETE FROM t WHERE id = 2"))
+        log.extend()
+        for at, reply in enumerate(replies):
+            restore_from(client, archive, Target(reply.commit_ts, table="t"), f"t{at}")
+            assert rows_of(client, f"t{at}") == rows_of(client, "t", reply.commit_ts)
+
+
+@pytest.mark.long
 def test_expired_history_leaves_a_gap_that_is_refused(archive: Archive, tmp_path: Path) -> None:
     def has_expired() -> bool:
         """A feed does not hold the history back."""

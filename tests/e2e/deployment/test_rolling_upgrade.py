@@ -66,6 +66,7 @@ def test_nodes_are_upgraded_one_by_one_under_load(tmp_path: Path) -> None:
                 cluster.stabilize()  # each node leads some groups
                 versions[node - 1] = VERSION
                 check_reports(cluster, versions)
+                cluster.split(f"s{node}")
                 for library in (released, ROOT):
                     subprocess.run(application, cwd=library, timeout=TIMEOUT_S, check=True)
         finally:

@@ -29,6 +29,7 @@ from tests.support.cluster import HOST, LONG_ELECTION_TIMEOUT, ROOT, LocalCluste
 from tests.support.external_databases import add, send
 from tests.support.logs import log_errors
 from tests.support.rest import ApiClient
+from tests.support.transfers import whole_transfers
 from tests.support.up import Up, ports
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster
@@ -109,11 +110,12 @@ def check_goods(client: Cluster) -> None:
     assert client.execute("INSERT INTO goods (weight) VALUES (1) RETURNING id > 3, stock").rows == [[True, 7]]
 
 
-def test_a_node_of_0_3_0_opens_in_place_and_cannot_go_back(tmp_path: Path) -> None:
+def test_a_node_of_0_3_0_opens_in_place_splits_and_cannot_go_back(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", **SINGLE_NODE)
     with tarfile.open(OF_0_3_0 / "node.tar.xz") as archive:
         archive.extractall(cluster.data_dir(1))
     with serving(cluster), cluster.client() as client:
+        cluster.split("s1")
         check_goods(client)
         assert log_errors(cluster.directory) == []
         cluster.kill(1)
@@ -123,21 +125,18 @@ def test_a_node_of_0_3_0_opens_in_place_and_cannot_go_back(tmp_path: Path) -> No
 
 
 @pytest.mark.long
-def test_a_cluster_of_0_3_0_that_was_killed_under_load_comes_along(tmp_path: Path) -> None:
+def test_a_cluster_of_0_3_0_that_was_killed_under_load_comes_along_and_splits(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", nodes=4, shards=3, constants=LONG_ELECTION_TIMEOUT)
     cluster.mark_removed(4)
     with tarfile.open(OF_0_3_0 / "cluster.tar.xz") as archive:
         archive.extractall(cluster.directory)
     transfers = json.loads((cluster.directory / "transfers.json").read_text())
     with serving(cluster), cluster.client() as client:
+        ledger = whole_transfers(client)
+        assert ledger - set(transfers["unknown"]) == set(transfers["committed"])
+        cluster.split("s1", "s2", "s3")
+        assert whole_transfers(client) == ledger
         check_goods(client)
-        balances = dict.fromkeys(range(1, bank.ACCOUNTS + 1), bank.START_BALANCE)
-        ledger = {id: rest for id, *rest in client.query("SELECT id, source, target, amount FROM ledger")}
-        for source, target, amount in ledger.values():
-            balances[source] -= amount
-            balances[target] += amount
-        assert ledger.keys() - transfers["unknown"] == set(transfers["committed"])
-        assert dict(client.execute(bank.READ_ACCOUNTS).rows) == balances
         assert log_errors(cluster.directory) == []
 
 
@@ -157,6 +156,7 @@ def test_a_legacy_table_keeps_a_check_that_postgresql_does_not_know(tmp_path: Pa
         cluster.wait_ready()
         with cluster.client() as client:
             client.execute("INSERT INTO goods (id) SELECT generate_series(1, 3)")
+            cluster.split("s1", "s2")
             client.execute("CREATE INDEX ON goods (price)")
             client.execute("ALTER TABLE goods ADD weight NUMERIC")
             with pytest.raises(NotSupported, match="create the table anew"):

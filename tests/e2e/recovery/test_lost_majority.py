@@ -20,7 +20,7 @@ from nodes.runtime.node import EXIT_NOT_A_MEMBER
 from tests.support import bank, postgres
 from tests.support.atomic_worker import database
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
-from tests.support.transfers import TransferLoad
+from tests.support.transfers import TransferLoad, whole_transfers
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.atomic import decisions
 from txstore.atomic.databases import IDENTITY
@@ -96,17 +96,6 @@ def grow(cluster: LocalCluster, *nodes: int) -> None:
     cluster.stabilize()
 
 
-def whole_transfers(client: Cluster) -> set[int]:
-    """Asserts that the ledger explains every balance, and returns its ids."""
-    ledger = client.query("SELECT id, source, target, amount FROM ledger")[:]
-    balances = dict.fromkeys(range(1, bank.ACCOUNTS + 1), bank.START_BALANCE)
-    for _, source, target, amount in ledger:
-        balances[source] -= amount
-        balances[target] += amount
-    assert dict(client.query(bank.READ_ACCOUNTS)[:]) == balances
-    return {id for id, *_ in ledger}
-
-
 def files_in(folder: Path) -> dict[Path, bytes]:
     found = [*folder.glob("segment-*"), *folder.glob("engines/*")]
     return {each.relative_to(folder): each.read_bytes() for each in found}
@@ -157,11 +146,13 @@ def test_one_node_carries_on_and_shuts_out_the_others(cluster: LocalCluster) -> 
 
 
 @pytest.mark.long
-def test_the_cluster_grows_again_and_a_joined_node_can_be_the_next_survivor(cluster: LocalCluster) -> None:
+def test_the_cluster_grows_and_splits_again_and_a_joined_node_can_be_the_next_survivor(cluster: LocalCluster) -> None:
     with cluster.client() as client:
         bank.create(client, SHARDS)
+    cluster.split("s1")
     lose_majority_under_load(cluster, 3)
     grow(cluster, 4, 5)
+    cluster.split("s4")
     with cluster.client() as client:
         client.execute_many([(bank.CLEAR_LEDGER, []), ("UPDATE accounts SET balance = $1", [bank.START_BALANCE])])
     lose_majority_under_load(cluster, 5)
