@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.snapshot_transfer import SnapshotChunk
-from nodes.recovery.survivor import Survivor
+from nodes.recovery.survivor import Rebuilt, Survivor
 from nodes.replicas.recovery_points import RecoveryPoints
 from tests.sim.env.cluster import SimCluster
 from tests.sim.env.stores import SimStores
@@ -20,6 +20,7 @@ from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.test_lost_majority import DiskCopy, started_alone
 from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, rows
 from txstore.protocol import ids
+from txstore.protocol.placement import ChangeSettings
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED
 
 UNSPLIT, SPLIT = ["s1"], ["s2", "s3"]
@@ -45,17 +46,19 @@ class History:
         points: Any = self.cluster.drivers()[0].recovery_points
         points.on_closed = lambda message: message.shard == group or RecoveryPoints.on_closed(points, message)
 
+    def recover(self) -> tuple[DiskCopy, Rebuilt]:
+        copy = DiskCopy(self.cluster.nodes[1], random.Random(0))
+        return copy, Survivor(1, self.cluster.cluster_identity, copy.point, copy.records, copy.stores).rebuild(0, 0)
+
     def check(self, kept: int, shards: list[str], states: list[str], has_all_logs: bool = True) -> None:
         """The first `kept` writes survive, and the first ones have these `states`."""
-        copy = DiskCopy(self.cluster.nodes[1], random.Random(0))
-        rebuilt = Survivor(1, self.cluster.cluster_identity, copy.point, copy.records, copy.stores).rebuild(0, 0)
+        copy, rebuilt = self.recover()
         with started_alone(copy, rebuilt, self.cluster) as cluster:
             client = Client(cluster, 1)
             assert rows(client, TOTAL) == [[ROWS, SUM + kept]]
             assert client.driver.shards.names == shards
-            assert [
-                name for name, each in client.driver.placement.all_members().items() if not each.split and name > "s0"
-            ] == shards
+            groups = client.driver.placement.all_members()
+            assert [name for name in groups if name > "s0" and not groups[name].split] == shards
             for txn, state in zip(self.txns, states, strict=False):
                 client._count(partial(client.driver.gateway.rpc.txn_status, txn, True, 10_000))
                 assert client.response.state == state
@@ -122,6 +125,14 @@ def test_a_parent_may_be_deleted_after_the_point_or_before_it(history: History) 
     history.check(2, SPLIT, [EXPIRED, COMMITTED])
     history.write()
     history.check(3, SPLIT, [EXPIRED, COMMITTED, COMMITTED])
+
+
+@pytest.mark.long
+def test_the_balancer_keeps_its_settings(history: History) -> None:
+    history.client._count(partial(history.client.driver.gateway.rpc.placement, ChangeSettings({"split_bytes": 0}), 500))
+    history.write()
+    with started_alone(*history.recover(), history.cluster) as cluster:
+        assert cluster.drivers()[0].placement.membership.settings.split_bytes == 0
 
 
 def _without_split(self: Survivor, group: str, members: Any = Survivor._members) -> Any:

@@ -355,7 +355,7 @@ class LocalCluster:
                 operator.split_shard(shard)
                 for node in self.node_ids:
                     eventually(partial(knows, node, shard))
-                eventually(lambda: not operator.placement().moves)
+                eventually(lambda: all(each.ended_ms for each in operator.placement().moves))
 
     def wait_unlocked(self) -> None:
         """Waits for the locks of ended transactions, because a rollback is answered before the shards release them.

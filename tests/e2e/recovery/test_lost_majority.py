@@ -24,7 +24,6 @@ from tests.support.transfers import TransferLoad, whole_transfers
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.atomic import decisions
 from txstore.atomic.databases import IDENTITY
-from txstore.client import Cluster
 from txstore.errors import Unavailable
 from txstore.server.config.data_dir import DataDir
 
