@@ -29,6 +29,7 @@ class ActorRunner:
             for sql in schema:
                 simulation._until_committed([("schema", [sql])])
             faults = FaultInjector(cluster, simulation.schedule, simulation.profile, *[lambda *_: None] * 3)
+            simulation.growth.plan(FAULT_PHASE)
             for actor in actors:
                 self._step(actor, None)
             cluster.run(FAULT_PHASE)

@@ -22,6 +22,7 @@ from tests.sim.actors import TIMEOUT_MS, Actor, ActorRunner
 from tests.sim.checks.reference_model import Violation
 from tests.sim.env.timeline import MS
 from tests.sim.simulation import Simulation
+from tests.sim.workloads import growth
 from tests.sim.workloads.operations import as_received
 from tests.support.feeds import Replay
 from txstore.errors import StoreError
@@ -151,6 +152,14 @@ def test_no_change_is_missing_while_the_table_is_replaced(profile: str) -> None:
 @pytest.mark.parametrize("profile", PROFILES)
 def test_the_feed_matches_the_snapshots_with_any_seed(seed: int, profile: str) -> None:
     FeedRun(seed, profile, alters=seed % 2 == 1).check()
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+@pytest.mark.parametrize("profile", PROFILES)
+def test_the_feed_matches_the_snapshots_while_shards_split(seed: int, profile: str) -> None:
+    (run := FeedRun(growth.SEEDS[seed % len(growth.SEEDS)], profile, alters=seed % 2 == 1)).check()
+    assert seed or run.simulation.model.first_states, "no shard has split"
 
 
 def is_prompt(run: FeedRun) -> bool:

@@ -30,8 +30,10 @@ from nodes.replicas.loader import create_system_tables
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.sql import sequences
 from nodes.sql.schema import SEQUENCE, SequenceState, TableDef
+from nodes.sql.shard_map import ShardMap
 from nodes.storage.sqlite import rewind
 from nodes.storage.sqlite.engine import SqliteEngine
+from nodes.storage.sqlite.split import CopySlots
 from tests.sim import coverage
 from tests.sim.checks.reference_model import Violation, require
 from tests.sim.env.cluster import SimCluster, SimNode, SimProcess, recovery_point_in
@@ -41,6 +43,7 @@ from tests.sim.env.timeline import SECOND
 from tests.sim.faults import FAULT_PHASE
 from tests.sim.lockstep import LockstepCluster
 from tests.sim.simulation import Simulation
+from tests.sim.workloads import growth
 from tests.sim.workloads.operations import ACCOUNTS, Operation, Steps, as_received
 from txstore.protocol import ids
 from txstore.protocol.requests import Reply
@@ -132,14 +135,21 @@ class Disasters:
         largest_ts = max(each.watermarks.largest_ts for each in shards.values())
         rebuilt = survivor.rebuild(0, SKIPPED)
         self.seen.update(["rebuilt", *situations])
+        self.seen.update(["split undone" for name in shards if name not in copy.stores.live])
+        self.seen.update(["split kept" if f"s{each}" in shards else "parent deleted" for each in copy.point.splits])
+        shards = {name: engine for name, engine in shards.items() if name in copy.stores.live}
         kept = {txn for txn, ts in self.model.committed.items() if ts <= survivor.ts}
         for name, engine in shards.items():
             with closing(self._shard_with_only(name, kept)) as expected:
                 require(_contents(engine) == _contents(expected), "prefix", f"{name} differs from the history")
                 now = _sequences(engine)
                 for table, state in (*drawn[name].items(), *_sequences(expected).items()):
-                    assert table not in now or sequences.is_ahead(table, now[table], state)
-        self._check_outcomes(copy.stores.live, kept)
+                    assert (
+                        table not in now
+                        or ids.group_code(name) in copy.point.splits
+                        or sequences.is_ahead(table, now[table], state)
+                    )
+        self._check_outcomes(copy.stores.live, kept, copy.point)
         assert kept.isdisjoint(rebuilt.lost)
         assert copy.stores.live["c1"].watermarks().reserved > max(largest_ts, survivor.ts)
         return rebuilt
@@ -148,17 +158,25 @@ class Disasters:
         engine = SqliteEngine(None)
         if name == SYSTEM_SHARD:
             create_system_tables(engine)
+        shards, code = ShardMap(self.simulation.shards), ids.group_code(name)
+        if shards.parent_of(code):
+            with closing(self._shard_with_only(f"s{shards.parent_of(code)}", txns)) as parent:
+                slots = shards.slots_of(code)
+                engine._main.db.deserialize("main", CopySlots("", slots.start, slots.stop).run(parent))
+            engine._load()
         log = [each.data for each in self.model.logs[name] if each.data[:1] not in (b"", CONFIG_CHANGE_PREFIX)]
         chosen = [data for data in log if getattr(decode_shard_entry(data), "txn", None) in txns]
         state = ShardState(name, engine)
-        state.apply([Entry(slot, 1, data) for slot, data in enumerate(chosen, 1)])
+        state.apply([Entry(slot, 1, data) for slot, data in enumerate(chosen, engine.applied + 1)])
         state.flush()
         return engine
 
-    def _check_outcomes(self, stores: dict[str, Any], kept: set[bytes]) -> None:
+    def _check_outcomes(self, stores: dict[str, Any], kept: set[bytes], point: RecoveryPoint) -> None:
         """The status of a transaction, and its idempotency key, must agree with the rows."""
         for txn in self.model.committed:
-            store = stores[ids.commit_group_of(txn)]
+            if (store := stores.get(group := ids.commit_group_of(txn))) is None:
+                require(txn not in kept or ids.group_code(group) in point.splits, "prefix", f"{group} is missing")
+                continue
             if isinstance(store, SqliteEngine):
                 record, decode, watermarks = store.outcome(txn, True), decode_outcome, store.watermarks
             else:
@@ -248,6 +266,21 @@ def test_recoveries_meet_every_situation_under_every_kind_of_fault() -> None:
     seen = sum((Disasters(seed, profile).check() for seed, profile in enumerate(PROFILES, 1_002)), Counter[str]())
     assert seen.keys() >= {"later commit", "prepared", "spilled", "created", "dropped", "altered", "index", "sequence"}
     assert seen["rebuilt"] > 2 * seen["refused"] > 0
+
+
+@pytest.mark.long
+@pytest.mark.fuzz
+def test_any_survivor_gives_a_prefix_while_shards_split_and_move(seed: int) -> None:
+    Disasters(growth.SEEDS[seed % len(growth.SEEDS)], PROFILES[seed % len(PROFILES)]).check_copies(starts=2)
+
+
+@pytest.mark.long
+def test_recoveries_meet_splits_under_every_kind_of_fault() -> None:
+    seen = Counter[str]()
+    for seed, profile in zip(growth.SEEDS[1:], PROFILES, strict=False):
+        (disasters := Disasters(seed, profile)).check_copies(starts=2)
+        seen += disasters.seen
+    assert seen.keys() >= {"split undone", "split kept", "served"}
 
 
 BEFORE = (
