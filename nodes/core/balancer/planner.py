@@ -221,7 +221,7 @@ class Planner:
         kept = constraints.staying if self._settings.is_paused else constraints.alive
         outgoing = [node for node in group.voters if node not in kept]
         count, wanted = len(group.voters), constraints.wanted_voters(group)
-        if not outgoing and (count == wanted or group.is_retired):
+        if not outgoing and count == wanted:
             return None
         reason = f"it has {count} of {wanted} replicas"
         source = self._least_useful(group, outgoing or list(group.voters)) if outgoing or count > wanted else 0
