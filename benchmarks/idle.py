@@ -31,7 +31,7 @@ def measure(shards: int, seconds: float) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.idle")
     parser.add_argument("shards", type=int, nargs="*", default=[6, 200])
-    parser.add_argument("--seconds", type=float, default=20)
+    parser.add_argument("--seconds", type=float, default=70)
     arguments = parser.parse_args()
     for shards in arguments.shards:
         print(measure(shards, arguments.seconds), flush=True)
