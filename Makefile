@@ -22,7 +22,7 @@ TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-head
 	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl haproxy systemd
 HOSTS_PACKAGES := iproute2 nftables tcpdump
 
-.PHONY: hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
+.PHONY: grow hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
 	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps
 
@@ -55,6 +55,7 @@ help:
 	@echo
 	@echo "Fault injection:"
 	@echo "make hosts          follow the guide for three hosts, and kill, cut off and destroy them (ARGS=--once); needs root"
+	@echo "make grow           grow to 7 nodes and 24 shards and shrink again, under an application and kills (ARGS=\"--mib 100\")"
 	@echo "make kill           move money while nodes are killed (N=3 rounds)"
 	@echo "make atomic-kill    run distributed_atomic while programs and PostgreSQL servers are killed (ROUNDS=25)"
 	@echo "make failover       measure failover time, and count needless elections (ROUNDS=50 MINUTES=10)"
@@ -133,6 +134,9 @@ sim: venv
 hosts: packages venv
 	@sh txstore/bootstrap.sh packages $(HOSTS_PACKAGES)
 	$(PYTHON) -m tests.e2e.hosts $(ARGS)
+
+grow: venv
+	$(PYTHON) -m tests.e2e.grow $(ARGS)
 
 kill: venv
 	$(PYTHON) -m tests.e2e.faults.kill --rounds $(N)

@@ -160,6 +160,15 @@ class LocalCluster:
         self.node_ids.append(node)
         self.start(node)
 
+    def add_nodes(self, *nodes: int) -> None:
+        """Starts new nodes, and admits them."""
+        with self.operator() as operator:
+            for node in nodes:
+                self.join(node)
+            eventually(lambda: {each[0] for each in operator.status()["waiting"]} >= set(nodes), operator.status)
+            for node in nodes:
+                operator.add_node(node)
+
     def mark_removed(self, node: int) -> None:
         """Marks a node that is being removed, so that it may exit or stay down."""
         self._removed.add(node)
@@ -456,10 +465,11 @@ def not_ready_reason(status: dict[str, Any], shards: int, replicas: int, targets
     """Describes a missing leader, or a group with fewer than `replicas` replicas at its target slot. Returns "" if
     there is neither. Groups that are missing from `targets` get their current chosen slot."""
     groups = {entry["group"]: entry for entry in status["groups"]}
-    missing = [f"s{number}" for number in range(shards + 1) if f"s{number}" not in groups]
     leaderless = [name for name, entry in groups.items() if not entry["leader"]]
-    if missing or leaderless or "c1" not in groups:
-        return f"no leader of {', '.join(missing + leaderless) or 'c1'}"
+    if sum(name.startswith("s") for name in groups) <= shards or "c1" not in groups:
+        return f"there are only the groups {list(groups)}"
+    if leaderless:
+        return f"no leader of {', '.join(leaderless)}"
     for name, entry in groups.items():
         target = targets.setdefault(name, max(replica["chosen_slot"] for replica in entry["replicas"]))
         present = [replica for replica in entry["replicas"] if replica["applied_slot"] >= target]

@@ -1,0 +1,1 @@
+"""Grows and shrinks a cluster of real processes (`make grow`). This package is also the Django app of that run."""
