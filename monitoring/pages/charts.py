@@ -77,7 +77,9 @@ def format_age(ms: int) -> str:
 
 
 def format_bytes(size: int) -> str:
-    """Formats a size like `512 MiB` or `14.2 GiB`."""
+    """Formats a size like `64 KiB`, `512 MiB` or `14.2 GiB`."""
+    if size < 1 << 20:
+        return f"{size >> 10} KiB"
     return f"{size / (1 << 30):.1f} GiB" if size >= 1 << 30 else f"{size / (1 << 20):.0f} MiB"
 
 

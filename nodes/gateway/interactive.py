@@ -371,8 +371,10 @@ class InteractiveTxns:
         Task(self._begin(user, priority, only_waits), callback)
 
     async def _begin(self, user: int, priority: bytes, only_waits: bool) -> OpenTxnInfo:
-        await self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
         node, constants = ids.node_name(self.host.node), self.host.constants
+        if not self.host.is_ready:  # the client can turn to another node only before the transaction begins
+            raise Unavailable(f"{node} is still copying the catalog; nothing happened")
+        await self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
         if len(self.open) >= MAX_OPEN:
             raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened")
         limit = limit_of(user, MAX_OPEN_PER_USER)

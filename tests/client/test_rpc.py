@@ -8,6 +8,7 @@ import pytest
 
 from tests.client.fake_node import FakeNode, aborted_status, txn_id
 from txstore.client import Cluster
+from txstore.client.rpc import summarize
 from txstore.errors import NotFound, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.messages import TxnLookupRequest
 
@@ -25,6 +26,11 @@ def test_a_status_is_looked_up_at_another_node_if_one_is_down(node: MakeNode, cl
     txn_status = client(n1, n2).txn_status(txn_id(4))
     assert (txn_status.state, txn_status.outcome) == ("committed", "happened")
     assert [(each.id, each.fence) for each in n2.lookups] == [(txn_id(4), False)]
+
+
+def test_an_error_does_not_grow_with_the_cluster() -> None:
+    assert summarize(["silent"] * 50) == "silent"
+    assert summarize([f"n{node} is down" for node in range(1, 51)]) == "n1 is down; n2 is down; n3 is down; and 47 more"
 
 
 def test_fence_sets_the_fence_flag(node: MakeNode, client: MakeClient) -> None:

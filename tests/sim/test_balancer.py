@@ -146,6 +146,17 @@ def test_a_cluster_grows_splits_and_shrinks_while_nodes_crash(seed: int, offset:
 
 
 @pytest.mark.long
+def test_a_joining_node_begins_no_transaction_before_it_has_the_catalog() -> None:
+    with operated() as (cluster, operator):
+        responses: list[Any] = []
+        with patch.object(Driver, "join"):
+            operator.add(4)
+            cluster.run(SECOND)
+            cluster.drivers()[-1].gateway.interactive.begin(0, b"", responses.append)
+            cluster.run(SECOND)
+        assert [str(each) for each in responses] == ["n4 is still copying the catalog; nothing happened"]
+
+
 def test_the_number_of_replicas_changes_and_they_spread_over_zones() -> None:
     with operated() as (cluster, operator):
         cluster.localities |= {node: Locality(f"n{node}", "ab"[node > 3]) for node in range(1, 6)}

@@ -15,6 +15,7 @@ from txstore.protocol.messages import ErrorResponse, FromClient, TxnLookupReques
 from txstore.protocol.requests import ABORTED, COMMITTED, TxnStatus
 
 RESPONSE_MARGIN_S = 0.1
+REASONS_SHOWN = 3
 
 RequestFactory = Callable[[int, int], FromClient]
 """Builds the message from its request id and the milliseconds that are left for its answer."""
@@ -57,7 +58,7 @@ async def _try_each_node(
         if isinstance(reply, ErrorResponse):
             raise StoreError.of(reply.error)
         return reply
-    raise Unavailable(f"no node answers: {'; '.join(reasons)}")
+    raise Unavailable(f"no node answers: {summarize(reasons)}")
 
 
 async def look_up_status(channel: UserChannel, id: str, fence: bool, seconds: float, since: int = 0) -> TxnStatus:
@@ -89,6 +90,13 @@ async def fence_attempt(channel: UserChannel, id: str, reason: str, seconds: flo
     if status.state == ABORTED:
         raise Unavailable(f"{reason}; the attempt did not happen", transaction=id)
     raise OutcomeUnknown(f"{reason}; its status is {status.state}", transaction=id)
+
+
+def summarize(reasons: list[str]) -> str:
+    """Joins the first few different reasons why nodes failed, so that an error does not grow with the cluster."""
+    distinct = list(dict.fromkeys(reasons))
+    omitted = len(distinct[REASONS_SHOWN:])
+    return "; ".join(distinct[:REASONS_SHOWN]) + (f"; and {omitted} more" if omitted else "")
 
 
 def milliseconds(seconds: float) -> int:

@@ -26,7 +26,7 @@ from txstore.client.balancer import Candidates
 from txstore.client.environment import Backoff, Deadline
 from txstore.client.exchange import NotSent, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
-from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds
+from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds, summarize
 from txstore.errors import DID_NOT_HAPPEN, LOCK_TIMED_OUT, UNKNOWN, KeyReused, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.classifier import is_plain_select
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ExecuteResponse
@@ -105,7 +105,7 @@ class Submission:
                 return await self._on_lost_response(lost)
             self._attempts += 1
             return await self._on_response(response, attempt_id)
-        raise Unavailable(f"no node takes the request: {'; '.join(reasons)}")
+        raise Unavailable(f"no node takes the request: {summarize(reasons)}")
 
     def _candidates(self) -> Candidates:
         if self._in_order:

@@ -25,7 +25,7 @@ from txstore.client.environment import Backoff, Deadline
 from txstore.client.exchange import NotSent, Response, ResponseLost
 from txstore.client.lock_table import Fence, conditions_of
 from txstore.client.pool import NodeDown, UserChannel
-from txstore.client.rpc import RESPONSE_MARGIN_S, RequestFactory, call_any_node, fence_attempt, milliseconds
+from txstore.client.rpc import RESPONSE_MARGIN_S, RequestFactory, call_any_node, fence_attempt, milliseconds, summarize
 from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
 from txstore.client.submission import MIN_ATTEMPT_S, fence_reserve, may_retry
 from txstore.errors import (
@@ -158,7 +158,7 @@ class _RetryingRequest(Generic[Response]):
                     is_limited = True
                     self._until = Deadline(self._channel.env, min(self._until.left(), RESEND_TIMEOUT_S))
             if not await backoff.pause(self._until.left()):
-                raise Unavailable(f"the transaction's node cannot be reached: {'; '.join(self._reasons)}")
+                raise Unavailable(f"the transaction's node cannot be reached: {summarize(self._reasons)}")
 
     async def _try_next_node(self, candidates: Candidates) -> Response | ErrorResponse | None:
         """Tries the next node. Returns None if the caller may try another."""

@@ -33,6 +33,10 @@ class GatewayHost(Protocol):
     trace: TraceRecorder
     counts: RequestCounters
 
+    @property
+    def is_ready(self) -> bool:
+        """Returns whether the node has the catalog."""
+
     def send(self, node: int, target: str, message: Any) -> None: ...
 
     def to_leader(self, group: str, message: Any) -> int:
