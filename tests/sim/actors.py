@@ -32,6 +32,7 @@ class ActorRunner:
             simulation.growth.plan(FAULT_PHASE)
             for actor in actors:
                 self._step(actor, None)
+            simulation.growth.plan(FAULT_PHASE, faults)
             cluster.run(FAULT_PHASE)
             faults.stop()
             cluster.run(5 * SECOND)

@@ -23,7 +23,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.faults import FAULT_IDS, FAULT_PHASE, PROFILE_BY_DIGIT, PROFILES, RANDOM_PROFILES, FaultInjector
 from tests.sim.report import Report
 from tests.sim.schedule import EventId, Schedule
-from tests.sim.shop.traffic import BUSY_SEEDS, Shop
+from tests.sim.shop.traffic import BUSY_SEEDS, Shop, ShopMix
 from tests.sim.tracing import formatting
 from tests.sim.tracing.recorder import Recorder
 from tests.sim.workloads import expiry, growth, spills
@@ -128,7 +128,7 @@ class Simulation:
         self.shop.plan(within)
         if self.profile == "members":
             self.replacement.plan()
-        self.growth.plan(within, faults)
+        self.growth.plan(within, faults, self._begin_long_work)
         self._run(FAULT_PHASE)
         faults.stop()
         self.sessions.is_healed = True
@@ -200,6 +200,13 @@ class Simulation:
         for _ in range(READERS if step_name == "add_column" else 0):  # they read the table while it is altered
             scan: Steps = [("scan", arguments[:1])]
             self.schedule.at(rng.randint(0, 20 * MS), "reader", partial(self._one_request, scan))
+
+    def _begin_long_work(self) -> None:
+        """Begins a backfill, or else an interactive transaction, which may spill."""
+        if self.shop.is_enabled:
+            self.submit(ShopMix(self.rng).backfills()[0], self.rng.choice(self.cluster.members()))
+        else:
+            self.sessions._begin()
 
     def submit_any(self, steps: Steps) -> Operation:
         rng = self.rng

@@ -151,7 +151,8 @@ def test_no_change_is_missing_while_the_table_is_replaced(profile: str) -> None:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("profile", PROFILES)
 def test_the_feed_matches_the_snapshots_with_any_seed(seed: int, profile: str) -> None:
-    FeedRun(seed, profile, alters=seed % 2 == 1).check()
+    for each in (seed, growth.SEEDS[seed % len(growth.SEEDS)]):
+        FeedRun(each, profile, alters=seed % 2 == 1).check()
 
 
 @pytest.mark.long

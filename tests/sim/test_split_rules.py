@@ -10,6 +10,7 @@ import pytest
 from nodes.core.txn.messages import ClosedTimestampRequest, Finished, ReadIndexRequest, TxnHeartbeat
 from nodes.core.txn.participant import spilling
 from nodes.gateway.execution import schema_changes
+from nodes.gateway.execution.shard_reads import TablePages
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start
@@ -53,6 +54,16 @@ def test_a_shard_stays_closed_however_long_its_split_takes_to_be_chosen() -> Non
         assert rows(client, TOTAL) == [[ROWS, SUM + 1]]
 
 
+def test_a_closed_shard_does_not_write_its_reserved_values_back() -> None:
+    with lockstep("CREATE SEQUENCE s", *["SELECT nextval('s')"] * 3, shards=1) as cluster:
+        leader = cluster.leader_of("s1")
+        assert leader.machine.leadership.sequences.reservations
+        leader._must_apply = lambda: leader.log.configuration.members.split is None
+        cluster.request_split("s1")
+        cluster.run(4 * SECOND)
+        assert leader.log.last_slot == leader.log.configuration.slot
+
+
 def test_a_retired_shard_vouches_for_no_timestamp_after_its_split() -> None:
     with lockstep(*TABLE) as cluster:
         cluster.split("s1")
@@ -75,14 +86,14 @@ def test_a_split_waits_until_the_spills_of_an_aborted_transaction_are_undone() -
         assert rows(client, TOTAL) == [[ROWS, SUM]]
 
 
-@pytest.mark.parametrize("delay_ms", [0, *map(long, (30, 70))])
+@pytest.mark.parametrize("pages", [2, long(0), long(15)])
 @pytest.mark.parametrize("sql", [INDEX, *map(long, CHANGES[1:])])
-def test_a_schema_change_succeeds_whenever_a_shard_splits(sql: str, delay_ms: int) -> None:
+def test_a_schema_change_succeeds_whenever_a_shard_splits(sql: str, pages: int) -> None:
     with lockstep(*TABLE) as cluster, patch.object(schema_changes, "PAGE_ROWS", 1):
         client = Client(cluster, 1)
-        cluster.request_split("s1")
-        cluster.run(delay_ms * MS)
-        responses = start(client, sql)
+        with patch.object(TablePages, "advance", autospec=True, side_effect=TablePages.advance) as advance:
+            responses = start(client, sql)
+            cluster.run_until(lambda: advance.call_count >= pages)
         cluster.split("s1")
         cluster.run_until(lambda: responses)
         assert isinstance(responses[0], Reply), responses

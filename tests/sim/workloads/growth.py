@@ -29,6 +29,7 @@ SEEDS = range(500_000_000, 1_000_000_000)
 SHOP_SEEDS = SEEDS[19::20]  # these have the profile "shop"
 SPLIT_STEPS = ("_begin", "_on_copied", "_on_drained", "_propose", "_on_sealed", "_install")  # methods of Splitter
 MOVE_STEPS = ("reconfigure", "_adopt_members", "replace", "transfer_leadership", "stop")  # methods of Group
+SETTINGS = (("dead_after_s", 1), ("dead_after_s", 2), ("is_paused", 1), ("copy_bytes_per_s", 500_000), ("replicas", 4))
 RETRY_INTERVAL = 200 * MS
 SHORT_RETENTION_MS = 12_000  # no run waits for a longer one
 
@@ -40,6 +41,7 @@ class Growth:
         self.simulation, self.model, self.rng = simulation, simulation.model, simulation.rng
         self.is_enabled = simulation.seed in SEEDS
         self._faults: FaultInjector | None = None
+        self._long_work: Callable[[], None] | None = None
         self._is_over = False
         self._splitting: list[str] = []
         self._traps: dict[tuple[str, str], list[Callable[[int], None]]] = {}  # by group and step
@@ -67,7 +69,11 @@ class Growth:
             simulation.schedule.at(0, "split", self._split)
             simulation._run(int(seconds * SECOND))
 
-    def plan(self, within: int, faults: FaultInjector | None = None) -> None:
+    def plan(
+        self, within: int, faults: FaultInjector | None = None, long_work: Callable[[], None] | None = None
+    ) -> None:
+        """`long_work` begins something that a split will meet."""
+        self._long_work = long_work
         if not self.is_enabled:
             return
         simulation, rng, self._faults = self.simulation, self.rng, faults
@@ -122,6 +128,8 @@ class Growth:
 
     def _split(self) -> None:
         live = self.model.live_shards()
+        if self._long_work is not None and self.rng.random() < 0.7:
+            self._long_work()
         self._begin_split(self.rng.choice([*live, *live[-2:]]))
 
     def _begin_split(self, shard: str) -> None:
@@ -165,8 +173,10 @@ class Growth:
         self.simulation.replacement.shrink(self.rng.choice(list(self.simulation.cluster.nodes)))
 
     def _set(self) -> None:
-        choices = ({"dead_after_s": 1}, {"dead_after_s": 2}, {"is_paused": 1}, {"copy_bytes_per_s": 500_000})
-        self._order(ChangeSettings(self.rng.choice(choices)))
+        for name, value in self.rng.sample(SETTINGS, 2):
+            self._order(ChangeSettings({name: value}))
+            if name == "replicas":
+                self.simulation.schedule.later(2 * SECOND, partial(self._order, ChangeSettings({name: len(NODES)})))
 
     def _move(self) -> None:
         self._move_replica(self.rng.choice([*self.model.live_shards(), "s0", "c1", "c2"]), self.rng.randint(1, 10))

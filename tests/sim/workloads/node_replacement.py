@@ -40,7 +40,7 @@ class NodeReplacement:
 
     def shrink(self, leaving: int) -> None:
         self.leaving.append(leaving)
-        self._commands.append(MembershipCommand(REMOVE, leaving))
+        self._commands.append(MembershipCommand(REMOVE, leaving, allow_fewer=True))
         self._send_command()
 
     def replace(self, leaving: int, newcomer: int) -> None:
@@ -101,10 +101,11 @@ class NodeReplacement:
         if self._commands:
             return f"{self._commands[0]} is not recorded yet"
         for driver in self.simulation.cluster.drivers():
+            replicas = driver.placement.membership.settings.replicas or driver.replicas
             for name, members in driver.placement.all_members().items():
                 for node in self.leaving:
                     if node in members.all:
                         return f"n{driver.node} still lists n{node} as a member of {name}"
-                if len(members.voters) != driver.replicas:
+                if len(members.voters) != min(replicas, len(driver.placement.nodes())):
                     return f"n{driver.node} lists {members.voters} as the voters of {name}"
         return ""
