@@ -9,10 +9,12 @@ import pytest
 
 from nodes.core.txn.messages import ClosedTimestampRequest, Finished, ReadIndexRequest, TxnHeartbeat
 from nodes.core.txn.participant import spilling
+from nodes.gateway.dispatch.local_reads import LocalReads
+from nodes.gateway.dispatch.reads import LeaderRead
 from nodes.gateway.execution import schema_changes
 from nodes.gateway.execution.shard_reads import TablePages
 from tests.sim.env.timeline import MS, SECOND
-from tests.sim.lockstep import Client, lockstep
+from tests.sim.lockstep import HOP, Client, lockstep
 from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start
 from tests.support.tiers import long
 from txstore.errors import OutcomeUnknown
@@ -93,7 +95,10 @@ def test_a_schema_change_succeeds_whenever_a_shard_splits(sql: str, pages: int) 
         client = Client(cluster, 1)
         with patch.object(TablePages, "advance", autospec=True, side_effect=TablePages.advance) as advance:
             responses = start(client, sql)
-            cluster.run_until(lambda: advance.call_count >= pages)
+            cluster.run_until(lambda: advance.call_count >= pages, HOP)
+        with patch.object(LeaderRead, "on_rows"), patch.object(LocalReads, "read", return_value=None):  # it stalls
+            cluster.request_split("s1")
+            cluster.run(SECOND)
         cluster.split("s1")
         cluster.run_until(lambda: responses)
         assert isinstance(responses[0], Reply), responses

@@ -106,6 +106,7 @@ class NodeReplacement:
                 for node in self.leaving:
                     if node in members.all:
                         return f"n{driver.node} still lists n{node} as a member of {name}"
-                if len(members.voters) != min(replicas, len(driver.placement.nodes())):
+                is_live = members.split is None  # a retired shard keeps the number that it had
+                if is_live and len(members.voters) != min(replicas, len(driver.placement.nodes())):
                     return f"n{driver.node} lists {members.voters} as the voters of {name}"
         return ""
