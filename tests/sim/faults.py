@@ -458,11 +458,11 @@ class FaultInjector:
         if self.is_healed or self.profile == "calm":
             return
         rng, number, network_faults = self.rng, self._random_node(), self.cluster.network_faults
-        cut, seconds = {(other, number, shard) for other in self.cluster.nodes}, rng.uniform(0.7, 3)
+        cut, seconds = {(other, number, shard) for other in self.cluster.nodes}, rng.uniform(0.7, 5)
         network_faults.cut_logs.update(cut)
         network_faults.uninformed.add(number)
         self._later(seconds, seconds, lambda: network_faults.cut_logs.difference_update(cut))
-        self._later(seconds, seconds, lambda: network_faults.uninformed.discard(number))
+        self._later(0.7, 1.5, lambda: network_faults.uninformed.discard(number))
         account = rng.choice(self._accounts_on(shard) or [0])
         for _ in range(3):
             self._submit_later(0, 0.3, lambda: (self._random_node(), [("add", [account, 1])]))

@@ -1,4 +1,4 @@
-"""Plays the moments of a split that random runs meet too rarely. Each test finds a mutant, or a bug that we had."""
+"""Plays the moments of a split that random runs meet too rarely. Each test finds a mutant."""
 
 from __future__ import annotations
 
@@ -78,6 +78,7 @@ def test_a_retired_shard_vouches_for_no_timestamp_after_its_split() -> None:
         assert [each.args[2].ts for each in send.call_args_list] == [ts, ts]
 
 
+@pytest.mark.long
 def test_a_split_waits_until_the_spills_of_an_aborted_transaction_are_undone() -> None:
     with lockstep(*TABLE) as cluster, patch.multiple(spilling, MAX_BUFFERED_ROWS=0, SPILL_ROWS=0):
         client = Client(cluster, 1)

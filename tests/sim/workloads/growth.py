@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 
 SEEDS = range(500_000_000, 1_000_000_000)
 SHOP_SEEDS = SEEDS[19::20]  # these have the profile "shop"
-SPLIT_STEPS = ("_begin", "_on_copied", "_on_drained", "_propose", "_on_sealed", "_install")  # methods of Splitter
-MOVE_STEPS = ("reconfigure", "_adopt_members", "replace", "transfer_leadership", "stop")  # methods of Group
+# The steps are methods of Splitter and of Group.
+SPLIT_STEPS = ("_begin", "_on_copied", "_request_drain", "_on_drained", "_propose", "_on_sealed", "_install")
+MOVE_STEPS = ("reconfigure", "_adopt_members", "replace", "transfer_leadership", "stop")
 SETTINGS = (("dead_after_s", 1), ("dead_after_s", 2), ("is_paused", 1), ("copy_bytes_per_s", 500_000), ("replicas", 4))
 RETRY_INTERVAL = 200 * MS
 SHORT_RETENTION_MS = 12_000  # no run waits for a longer one
@@ -90,6 +91,7 @@ class Growth:
         """Waits until all that has begun has ended."""
         if self.is_enabled:
             self._is_over = True
+            self._traps.clear()
             self.simulation._wait_until(self._unsplit)
             self.simulation._wait_until(self.simulation.replacement.pending_reason)
             self._view = None
@@ -128,8 +130,6 @@ class Growth:
 
     def _split(self) -> None:
         live = self.model.live_shards()
-        if self._long_work is not None and self.rng.random() < 0.7:
-            self._long_work()
         self._begin_split(self.rng.choice([*live, *live[-2:]]))
 
     def _begin_split(self, shard: str) -> None:
@@ -137,6 +137,8 @@ class Growth:
         if self._is_over:
             return
         self._splitting.append(shard)
+        if (long_work := self._long_work) is not None:
+            self._set_trap(shard, "_request_drain", lambda node: long_work()) if rng.random() < 0.7 else long_work()
         if faults is not None:
             for step in rng.sample(SPLIT_STEPS, 2):
                 self._set_trap(shard, step, lambda node: faults.crowd(ids.group_code(shard)))
