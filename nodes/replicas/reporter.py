@@ -16,7 +16,6 @@ from txstore.errors import ReplicaStopped
 REPORT_TICKS = 40
 CHECK_TICKS = 4
 NOTICE_TICKS = 1_000 // TICK_MS  # after this, busy clients have heard that their node is leaving
-DRAIN_TICKS = 60_000 // TICK_MS  # a leaving node waits this long at most for the work that they had begun
 
 
 class Reporter:
@@ -69,7 +68,7 @@ class Reporter:
         """Later work does not count, because a client that knows no other node never stops."""
         begun = [each.begun_at for each in self._gateway.requests]
         begun += [each.begun_at for each in self._gateway.interactive.open.values()]
-        is_in_time = self._driver.now < self._staying_at + DRAIN_TICKS
+        is_in_time = self._driver.now < self._staying_at + self._driver.constants.drain_timeout_ms // TICK_MS
         return is_in_time and any(tick <= self._staying_at + NOTICE_TICKS for tick in begun)
 
     def _of_leader(self, group: Replica, load: int) -> LeaderReport:

@@ -10,12 +10,10 @@ import pytest
 
 from nodes.core.membership import REMOVE, MembershipCommand
 from nodes.core.paxos.messages import HeartbeatReply
-from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.coordinator.state_machine import MAX_ORACLE_ROUNDS
 from nodes.core.txn.messages import ReadIndexRequest
 from nodes.gateway.dispatch.local_reads import MAX_SHARDS
 from nodes.messages import peer_codec
-from nodes.replicas.reporter import DRAIN_TICKS
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
 from tests.sim.test_balancer import Operator
@@ -110,5 +108,5 @@ def test_a_leaving_node_waits_for_its_open_transaction_but_not_for_ever(commits:
                 leaving.gateway.interactive.handle(TxnRequest(0, responses[0].id, op, 0, statements), responses.append)
                 cluster.run(2 * SECOND)
             assert Client(cluster, 1).rows("SELECT v FROM t") == [[7], [7]]
-        cluster.run(5 * SECOND if commits else DRAIN_TICKS * TICK_MS * MS)
+        cluster.run(5 * SECOND if commits else cluster.constants.drain_timeout_ms * MS)
         assert cluster.drivers()[0].placement.membership.removed == (4,)

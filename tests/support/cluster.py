@@ -48,6 +48,7 @@ STATUS_S = 30.0  # callers also ask nodes that are down, and then try again
 # A killed leader is still replaced at once, because its connections break.
 LONG_ELECTION_TIMEOUT = {"election_timeout_ms": 5_000}
 DEFAULT_ELECTION_TIMEOUT = {"election_timeout_ms": Constants().election_timeout_ms}
+NO_REBALANCING = {"rebalance_after_ms": 3_600_000}
 _DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', coalesce(
     (SELECT 'materialized view' FROM pg_class WHERE oid = id AND relkind = 'm'), replace(kind, 'aggregate', 'routine')),
     CASE WHEN kind IN ('schema', 'extension') THEN quote_ident(word) ELSE format('%I.%I', schema, word) END

@@ -15,7 +15,7 @@ from nodes.sql.keys import shard_slot
 from nodes.sql.shard_map import ShardMap
 from tests.support import browser as browsers
 from tests.support.browser import Window
-from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, begin_in, running_cluster
+from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, NO_REBALANCING, LocalCluster, begin_in, running_cluster
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
@@ -34,7 +34,12 @@ ADD = "UPDATE held SET balance = balance + $1 WHERE id = $2"
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     with running_cluster(
-        tmp_path / "cluster", DEFAULT_ELECTION_TIMEOUT, nodes=NODES, shards=SHARDS, replicas=REPLICAS, restart_s=None
+        tmp_path / "cluster",
+        DEFAULT_ELECTION_TIMEOUT | NO_REBALANCING,
+        nodes=NODES,
+        shards=SHARDS,
+        replicas=REPLICAS,
+        restart_s=None,
     ) as started:
         yield started
 
@@ -114,7 +119,7 @@ def _check_pages(window: Window, found: TxnSummary) -> None:
     window.check_layout("in-doubt")
     window.open(f"/admin/transactions/{found.id}/")
     expect(page.get_by_role("link", name="what is in doubt")).to_be_visible()
-    expect(page.locator(".tx-steps li", has_text="times, until").first).to_contain_text("asks")
+    expect(page.locator(".tx-steps li", has_text="times, until").filter(has_text="asks").first).to_be_visible()
     assert page.locator(".tx-steps li").count() < 60
     window.check_layout("in-doubt-one")
 

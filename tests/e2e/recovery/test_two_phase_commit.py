@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.support import bank
-from tests.support.cluster import begin_in, running_cluster
+from tests.support.cluster import NO_REBALANCING, begin_in, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.protocol.requests import ABORTED, IN_DOUBT
@@ -18,9 +18,8 @@ def prepared_shards(client: Cluster) -> set[str]:
 
 def test_a_prepared_transaction_survives_a_crash_and_is_then_aborted_on_both_shards(tmp_path: Path) -> None:
     """With five nodes, the coordinator group can lose its majority while two shards keep theirs."""
-    no_moves = {"rebalance_after_ms": 3_600_000}
     with (
-        running_cluster(tmp_path, no_moves, nodes=5, shards=5, restart_s=None) as cluster,
+        running_cluster(tmp_path, NO_REBALANCING, nodes=5, shards=5, restart_s=None) as cluster,
         ThreadPoolExecutor(1) as thread,
     ):
         members = {group["group"]: group["members"] for group in cluster.status()["groups"]}
