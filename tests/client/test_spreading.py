@@ -110,3 +110,16 @@ def test_concurrent_calls_fill_one_gateway_after_another(env: Any) -> None:
     for _ in range(4 * BATCH_CALLS + 1):
         running[balancer.gateways().next()[0]] += 1
     assert running == {0: 2 * BATCH_CALLS, 1: BATCH_CALLS + 1, 2: BATCH_CALLS}
+
+
+def test_a_listed_address_that_never_answers_delays_ever_fewer_calls(env: Any) -> None:
+    directory = NodeDirectory([("db", 1)], discovers=True)
+    directory.update(NodeList(1, {1: ("db", 1), 2: ("behind-a-firewall", 2)}), 0, b"cluster")
+    balancer, tries = LoadBalancer(directory, env, (), lambda node: 0), 0
+    for _ in range(600):
+        balancer.on_gateway_hint(0, 2)
+        if balancer.gateways().next()[0] == 1:
+            balancer.suspect(1)
+            tries += 1
+        env.sleeps.append(1.0)
+    assert 5 < tries < 15

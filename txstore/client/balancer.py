@@ -8,6 +8,7 @@ Calls that run no statements go round robin.
 
 A node that failed or fell silent is *suspect*, and comes last until it answers again. Every SUSPECT_S, one call may try
 it to see whether it is back. For AVOID_S it is nobody's home, and neither is a node that has answered *unavailable*.
+A discovered address that has never answered is tried ever less often, because a firewall may hide it for good.
 
 *Invariant*: a call's candidates contain each node at most once, and each address that the application gave.
 """
@@ -22,6 +23,7 @@ from txstore.client.discovery import NodeDirectory
 from txstore.client.environment import ClientEnvironment
 
 SUSPECT_S = 1.0
+MAX_SUSPECT_S = 600.0
 SPREAD_S = 1.0
 AVOID_S = 15.0
 BATCH_CALLS = 4  # calls at one gateway share its frames and wake-ups
@@ -58,6 +60,8 @@ class LoadBalancer:
         self._round_robin = itertools.count(int(self._home * len(directory.serving)))
         self._lock = threading.Lock()
         self._probe_at: dict[int, float] = {}  # of the suspects
+        self._reachable = set(directory.seeds)  # and those that have answered
+        self._first_failed_at: dict[int, float] = {}  # of the others
         self._avoid_until: dict[int, float] = {}  # oldest first
         self._preferred = ANY
         self._is_searching = True  # the client lacks the list of nodes, or has not met the recommended one
@@ -134,11 +138,14 @@ class LoadBalancer:
 
     def suspect(self, node: int) -> None:
         self.avoid(node)
-        self._probe_at[node] = self._now() + SUSPECT_S
+        now = self._now()
+        failing_s = 0.0 if node in self._reachable else now - self._first_failed_at.setdefault(node, now)
+        self._probe_at[node] = now + min(max(SUSPECT_S, failing_s), MAX_SUSPECT_S)
 
     def clear(self, node: int) -> None:
         with self._lock:
             self._probe_at.pop(node, None)
+            self._reachable.add(node)
 
     def is_suspect(self, node: int) -> bool:
         return node in self._probe_at

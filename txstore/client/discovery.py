@@ -23,7 +23,7 @@ class NodeDirectory:
         self.index_of: dict[int, int] = {}  # by node number
         self.serving = list(range(len(seeds)))
         self.spare: list[int] = []
-        self._seeds = range(len(seeds))
+        self.seeds = range(len(seeds))
         self._discovers = discovers
         self._adopts_addresses = False
         self._cluster_id = b""
@@ -42,13 +42,13 @@ class NodeDirectory:
         if self._adopts_addresses:
             known = {self._index(node, address) for node, address in nodes.addresses.items()}
         else:
-            known = set(self._seeds)
+            known = set(self.seeds)
         self.serving = sorted(known.difference(map(self.index_of.get, nodes.leaving)) or known)
-        self.spare = [index for index in self._seeds if index not in self.serving]
+        self.spare = [index for index in self.seeds if index not in self.serving]
 
     def _index(self, node: int, address: Address) -> int:
         """A given address at which the client has met the node goes before the listed one."""
-        if self.index_of.get(node) not in self._seeds:
+        if self.index_of.get(node) not in self.seeds:
             if address not in self.addresses:
                 self.addresses.append(address)
             self.index_of[node] = self.addresses.index(address)
