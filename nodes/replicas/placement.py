@@ -223,6 +223,7 @@ class Placement:
         now = self.driver.now
         if now % INTRODUCE_TICKS == 0:
             self._introduce()
+            self._introduce_children()
         if now % ANNOUNCE_TICKS == 0:
             self._announced.pop(SYSTEM_SHARD, None)  # it is repeated for nodes that know no running peer to ask
             self._reconcile()
@@ -253,6 +254,15 @@ class Placement:
         for node in self.nodes():
             if node != self.driver.node:
                 self.driver.send(node, SYSTEM_SHARD, message)
+
+    def _introduce_children(self) -> None:
+        """A voter that was away from a split until the parent's deletion has no other way to learn of a child without
+        a leader, whose election may need its vote."""
+        for group in self.driver.awake_groups():
+            slot, members = group.configuration
+            if not group.leader and slot == CHILD_BASE_SLOT and self.parent_of(group.group) in self.membership.deleted:
+                for node in members.others(group.node):
+                    self.driver.send(node, group.group, MembersAnnouncement(slot, members))
 
     def is_stable(self, group: Replica) -> bool:
         return group.log.is_config_stable and group.log.configuration == group.configuration

@@ -279,3 +279,17 @@ def test_a_node_that_cannot_create_the_children_runs_on_and_tries_again() -> Non
             assert rows(Client(cluster, 3), TOTAL) == [[ROWS, SUM]]
         cluster.run_until(lambda: driver.applied_slot("s3") > 0)
         assert [row[0] for row in stored(cluster, 3)[0]] == ids_on(3)
+
+
+def test_a_voter_that_missed_a_split_and_its_parent_still_makes_a_majority() -> None:
+    with lockstep(*TABLE) as cluster:
+        cluster.crash(3)
+        cluster.split("s1")
+        members, ts = cluster.leader_of("s0").configuration.members, cluster.drivers()[0].placement.split_ts(1)
+        cluster.leader_of("s0").reconfigure(replace(members, membership=replace(members.membership, deleted={1: ts})))
+        cluster.run(SECOND)
+        for node in (1, 2):
+            cluster.crash(node)
+        for node in (1, 3):
+            cluster.start(node)
+        assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM]]
