@@ -1,0 +1,100 @@
+"""A shard splits between two rounds of a request, and the gateway learns that at once or only from a refusal."""
+
+from __future__ import annotations
+
+import itertools
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.execution import table_cache, template_copy
+from tests.sim.env.timeline import SECOND
+from tests.sim.lockstep import Client, lockstep
+from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, forget_splits, rows, start
+from tests.sim.workloads.operations import as_received
+from txstore.protocol.requests import Reply, Request, Statement, StatementContext
+
+pytestmark = pytest.mark.long
+
+JOIN = "SELECT count(*), sum(b.n) FROM t AS a JOIN t AS b ON a.n + 0 = b.n"
+
+
+def run_with_split(client: Client, sql: str, reads: int, is_outdated: bool) -> Any:
+    """Splits `s1` after this many snapshot reads, and returns the rows."""
+    router, counter, paused = client.driver.gateway.reads, itertools.count(), list[Future[None]]()
+    read = router.read
+
+    async def pausing(*arguments: Any) -> Any:
+        if next(counter) == reads:
+            paused.append(Future())
+            await paused[0]
+        return await read(*arguments)
+
+    with patch.object(router, "read", pausing):
+        responses = start(client, sql)
+        client.cluster.run_until(lambda: paused)
+        client.cluster.split("s1")
+        if is_outdated:
+            forget_splits(client)
+        paused[0].resolve(None)
+        client.cluster.run_until(lambda: responses)
+    assert isinstance(responses[0], Reply), responses
+    return as_received(responses[0]).results[0].rows
+
+
+def submit(client: Client, request: Request, ids: list[str] | None = None) -> Any:
+    """With a list for its `ids`, the request has a single attempt."""
+    on_started = ([] if ids is None else ids).append
+    client._run(partial(client.driver.gateway.submit, request, 0, ids is not None, b"", on_started))
+    return client.response
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+@pytest.mark.parametrize("reads", [0, 2, 6])
+def test_a_copy_of_a_database_has_each_row_and_index_entry(reads: int, is_outdated: bool) -> None:
+    with (
+        lockstep(*TABLE, "CREATE UNIQUE INDEX ON t (n)") as cluster,
+        patch.multiple(template_copy, PAGE_ROWS=6, TXN_STEPS=2),
+    ):
+        client, shop = Client(cluster, 1), StatementContext(database="shop")
+        run_with_split(client, "CREATE DATABASE shop TEMPLATE txstore", reads, is_outdated)
+        duplicates = Statement("INSERT INTO t SELECT id + 100, n FROM t ON CONFLICT DO NOTHING", context=shop)
+        assert submit(client, Request([duplicates, Statement(TOTAL, context=shop)])).results[1].rows == [[ROWS, SUM]]
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+@pytest.mark.parametrize("reads", [0, 2, 7])
+def test_spilled_and_cached_tables_have_each_row(reads: int, is_outdated: bool) -> None:
+    with lockstep(*TABLE, spill_rows=6, table_cache_rows=1) as cluster, patch.object(table_cache, "MIN_LARGE_READS", 1):
+        client = Client(cluster, 1)
+        assert run_with_split(client, JOIN, reads, is_outdated) == [[ROWS, SUM]]
+        vars(client.driver.placement).pop("on_retired", None)  # it hears of splits again
+        assert rows(client, JOIN) == [[ROWS, SUM]]
+        cluster.run(SECOND)
+        client.rounds("UPDATE t SET id = id + 100, n = n + 1")
+        cluster.split("s2")
+        forget_splits(client)
+        assert [each.ts > 0 for each in client.driver.gateway.table_cache._copies.values()] == [True]
+        assert rows(client, JOIN) == [[ROWS, SUM + ROWS]]
+
+
+def test_a_refused_request_keeps_to_its_single_attempt_and_to_its_key() -> None:
+    with lockstep(*TABLE) as cluster:
+        client, commits = Client(cluster, 1), 0
+        for shard in ("s1", "s2"):
+            cluster.split(shard)
+        for at, where in enumerate(("id = 1", "id + 0 = 1", "id = (SELECT min(id) + 1 FROM t)")):
+            statements, ids = [Statement(f"UPDATE t SET n = n + 1 WHERE {where}")], list[str]()
+            forget_splits(client)
+            response = submit(client, Request(statements), ids)
+            assert len(ids) == 1
+            assert isinstance(response, Reply) or response.info.retryable
+            commits += 1 + isinstance(response, Reply)
+            for _ in range(2):
+                forget_splits(client)
+                key = f"00000000-0000-4000-8000-00000000000{at}"
+                assert isinstance(submit(client, Request(statements, key=key)), Reply), client.response
+        assert rows(client, TOTAL) == [[ROWS, SUM + commits]]
