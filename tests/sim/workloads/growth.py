@@ -143,7 +143,7 @@ class Growth:
             for step in rng.sample(SPLIT_STEPS, 2):
                 self._set_trap(shard, step, lambda node: faults.crowd(ids.group_code(shard)))
             for step in rng.choices(SPLIT_STEPS, k=rng.choice((0, 1, 1, 2))):
-                self._set_trap(shard, step, partial(faults.disturb, group=shard))
+                self._set_trap(shard, step, partial(faults.disturb, group=shard), skips=rng.choice((0, 0, 0, 1, 2)))
             if rng.random() < 0.3:
                 self._set_trap(shard, "_on_drained", lambda node: faults.hide_split(ids.group_code(shard)))
         if rng.random() < 0.15:  # a child splits before all its replicas have their stores
@@ -208,15 +208,16 @@ class Growth:
 
     # -- traps
 
-    def _set_trap(self, group: str, step: str, callback: Callable[[int], None]) -> None:
-        """Calls `callback(node)` just after a node has taken the step. Each step sets off one trap."""
+    def _set_trap(self, group: str, step: str, callback: Callable[[int], None], skips: int = 0) -> None:
+        """Calls `callback(node)` just after a node has taken the step. It lets the first `skips` such steps pass."""
         nodes: list[int] = []
-        run = self.simulation.schedule.step(lambda: callback(*nodes))
+        run = self.simulation.schedule.step(lambda: callback(nodes[-1]))
         delay = self.rng.choice((0, self.rng.randint(0, 4 * MS)))
 
         def set_off(node: int) -> None:
             nodes.append(node)
-            self.simulation.cluster.timeline.at(delay, run)
+            if len(nodes) == skips + 1:
+                self.simulation.cluster.timeline.at(delay, run)
 
         self._traps.setdefault((group, step), []).append(set_off)
 
@@ -240,6 +241,6 @@ class Growth:
                 setattr(owner, step, partial(self._take_step, group, step, getattr(owner, step)))
 
     def _take_step(self, group: Group, step: str, method: Callable[..., Any], *arguments: Any) -> Any:
-        if traps := self._traps.get((group.group, step)):
-            traps.pop()(group.node)
+        for set_off in self._traps.get((group.group, step), ()):
+            set_off(group.node)
         return method(*arguments)
