@@ -582,6 +582,13 @@ class Group:
             self.driver.events.record(BECAME_LEADER, self.node, self.group)
 
 
+def with_child_base(records: list[Any]) -> list[Any]:
+    """Lets the log begin after CHILD_BASE_SLOT if a split has made the replica with these journal records."""
+    if any(isinstance(each, ReplicaAdded) and each.slot == CHILD_BASE_SLOT for each in records):
+        records = [Compacted(CHILD_BASE_SLOT, 0), *records]
+    return records
+
+
 class _AwaitingSync(NamedTuple):
     """These effects wait until the journal has synced `ticket`."""
 
@@ -664,8 +671,7 @@ class Driver:
         """Starts a replica from its store and its journal records. `damage` says why it has lost its last store."""
         core: LogFactory = PaxosReplica if name[0] == "c" else RaftReplica
         config = self.placement.configuration_of(name, store, records)
-        if any(isinstance(each, ReplicaAdded) and each.slot == CHILD_BASE_SLOT for each in records):
-            records = [Compacted(CHILD_BASE_SLOT, 0), *records]  # a split has made it
+        records = with_child_base(records)
         preferred = config.members.voters[0] == self.node
         log = core(
             self.node, config, records, self.rng, self._timing, preferred, LogPosition(store.applied, store.epoch)

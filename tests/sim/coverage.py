@@ -599,7 +599,7 @@ def _abandons(self: Spiller, txn: bytes) -> Iterator[str]:
 _before(Flush, "write_rows")(lambda self, engine: _if(self.buffer.image_count, "split caught up with rows"))
 _before(Splitter, "_on_copied")(lambda self, build, *rest: _if(build.shard.state.spilled, "split copied beside spills"))
 _before(Splitter, "_fail")(lambda self, reason: iter(["stores of a split not built"]))
-_before(Drain, "_end_pause")(lambda self: _if(self.is_requested, "pause of a drain in vain"))
+_before(Drain, "_end_pause")(lambda self: _if(self._callback, "pause of a drain in vain"))
 _before(Drain, "_abort_all")(lambda self: iter(["transactions aborted by a drain"]))
 _before(Placement, "_delete")(lambda self, code: iter(["retired shard deleted"]))
 _before(tombstones, "answer")(lambda *arguments: iter(["message for a deleted shard"]))

@@ -1,4 +1,4 @@
-"""Plays the moments of a split that random runs meet too rarely. Each test finds a mutant."""
+"""Plays the moments of a split that random runs meet too rarely."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.core.txn.messages import ClosedTimestampRequest, Finished, ReadIndexRequest, TxnHeartbeat
 from nodes.core.txn.participant import spilling
 from nodes.gateway.dispatch.local_reads import LocalReads
@@ -15,7 +16,7 @@ from nodes.gateway.execution import schema_changes
 from nodes.gateway.execution.shard_reads import TablePages
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, lockstep
-from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start
+from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start, stored
 from tests.support.tiers import long
 from txstore.errors import OutcomeUnknown
 from txstore.protocol.messages import ROLLBACK
@@ -64,6 +65,15 @@ def test_a_closed_shard_does_not_write_its_reserved_values_back() -> None:
         cluster.request_split("s1")
         cluster.run(4 * SECOND)
         assert leader.log.last_slot == leader.log.configuration.slot
+
+
+def test_a_voter_that_cannot_apply_the_split_gets_the_children_over_the_network() -> None:
+    with lockstep(*TABLE) as cluster:
+        cluster.network_faults.cut_logs.add((cluster.leader_of("s1").node, 3, 1))
+        cluster.split("s1")
+        cluster.run_until(lambda: min(map(cluster.drivers()[2].applied_slot, ("s3", "s4"))) > 0)
+        assert cluster.sent[3, SnapshotChunk]
+        assert [row[0] for row in stored(cluster, 3)[0]] == ids_on(3)
 
 
 def test_a_retired_shard_vouches_for_no_timestamp_after_its_split() -> None:

@@ -346,6 +346,7 @@ class ReferenceModel:
         self.membership_changes = 0
         self.members: dict[str, Members] = {}  # of the groups that are new, or have changed them
         self.first_states: dict[str, ShardModel] = {}  # of the children of splits
+        self.retired: list[int] = []  # in the order of their splits
         self.deleted: set[str] = set()
         self.logs: dict[str, list[Entry]] = {}
         self.shards = {f"s{number}": ShardModel(self, f"s{number}", []) for number in range(initial_shards + 1)}
@@ -417,6 +418,7 @@ class ReferenceModel:
         self.members[group] = members
         if members.split is not None and earlier is None:
             self.shards[group].retire(members.split.ts)
+            self.retired.append(int(group[1:]))
             self.first_states |= {child.group: child for child in self.shards[group].children()}
             for child in self.shards[group].children():
                 self.shards[child.group] = child

@@ -11,7 +11,7 @@ from typing import Any
 
 from nodes.sql.binding import Binder
 from nodes.sql.plan import BoundStatement
-from nodes.sql.schema import Fragment, Image, ShardRows
+from nodes.sql.schema import Ddl, Fragment, Image, ShardRows
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.merge import merge
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -41,8 +41,19 @@ class SerialStore:
     def create(self, sql: str) -> None:
         self.schema.change(sql)
         for engine in self.engines.values():
+            self._define(engine, self.schema.changes[-1:])
+
+    def use(self, shards: ShardMap) -> None:
+        """Switches to another map. No rows move, so the caller must fill the tables again."""
+        self.shards = shards
+        for shard in [each for each in shards.live if each not in self.engines]:
+            self.engines[shard] = SqliteEngine(None, clock=stopped_clock)
+            self._define(self.engines[shard], self.schema.changes)
+
+    def _define(self, engine: SqliteEngine, changes: list[Ddl]) -> None:
+        for change in changes:
             engine.begin()
-            engine.define(self.schema.changes[-1], self.ts)
+            engine.define(change, self.ts)
             engine.commit()
 
     def run(self, statements: list[Statement]) -> frozenset[ComparableResult]:

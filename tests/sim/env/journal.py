@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from nodes.core.replicated_log import LogPosition, Timing
 from nodes.replicas.compaction import read_records
+from nodes.replicas.driver import with_child_base
 from nodes.storage.journal import MAX_OBSOLETE_SEGMENTS, RETRY_S, Journal
 from nodes.storage.segments import Segment
 from tests.sim.checks.reference_model import Violation, require
@@ -231,7 +232,7 @@ class SimJournal(Journal):
         records = read_records(_read(self._disk.copy()))
         for code, group in driver.groups.items():
             applied = LogPosition(group.store.applied, group.store.epoch)
-            core, logs = type(group.log), records.get(code, [])
+            core, logs = type(group.log), with_child_base(records.get(code, []))
             try:
                 config = driver.placement.configuration_of(group.group, group.store, logs)
                 core(driver.node, config, logs, random.Random(0), Timing(), False, applied)

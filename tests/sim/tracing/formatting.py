@@ -20,7 +20,10 @@ from txstore.errors import ErrorInfo, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import Reply, TxnStatus
 
-CAUSES = ("", "not the leader", "wounded", "timed out", "stale", "failed", "ended", "busy", "too late", "behind")
+CAUSES = (
+    "", "not the leader", "wounded", "timed out", "stale", "failed", "ended", "busy", "too late", "behind", "deadlock",
+    "retired",
+)  # fmt: skip
 # These fields are too large or do not help a reader.
 HIDDEN = frozenset((
     "priority", "timeout_ms", "clock_ms", "rows", "digest", "result", "data", "boot", "locks", "images", "binding",

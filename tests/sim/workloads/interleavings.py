@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any
 from nodes.core.txn.messages import Execute, Outcome, SnapshotRead
 from nodes.core.txn.participant import execution
 from nodes.replicas.driver import Driver
+from nodes.sql.shard_map import ShardMap
 from tests.sim.checks.reference_model import require
-from tests.sim.checks.serial import ComparableResult, SerialStore, comparable_error, comparable_rows
+from tests.sim.checks.serial import NOTHING, ComparableResult, SerialStore, comparable_error, comparable_rows
 from tests.sim.coverage import count
 from tests.sim.env.cluster import SimProcess
 from tests.sim.env.timeline import MS
@@ -68,6 +69,7 @@ class Interleavings:
         self.simulation = simulation
         self.rng = simulation.schedule.rng
         self.delays: dict[tuple[int, str], int] = {}  # (operation, shard) -> how long its message waits there
+        self._earlier_splits = 0  # before the current round
 
     def run(self) -> None:
         simulation = self.simulation
@@ -127,6 +129,7 @@ class Interleavings:
     def _run_round(self, cases: list[Case], number: int) -> None:
         self.simulation.schedule.begin(f"round {number}")
         self._wait_for([self._submit(case.setup) for case in cases])
+        self._earlier_splits = len(self.simulation.model.retired)
         for case in cases:
             case.round = {}
             gap = self.rng.choice((0, MS, 4 * MS, 12 * MS))
@@ -261,9 +264,15 @@ class Interleavings:
     def _serial(
         self, case: Case, order: tuple[int, ...]
     ) -> tuple[dict[int, frozenset[ComparableResult]], ComparableResult]:
-        """Runs the transactions serially. Returns the possible answers of each, and the final rows."""
-        outcomes = self.serial.run(case.setup)
-        assert all(result[0] == "rows" for result in outcomes), f"the serial store refuses {case.setup}: {outcomes}"
-        results = {index: self.serial.run(case.transactions[index]) for index in order}
+        """Runs the transactions serially. Returns the possible answers of each, and the final rows.
+
+        Each shard reports only its first error, so this tries every map that the round has had."""
+        retired, results = self.simulation.model.retired, dict.fromkeys(order, NOTHING)
+        for splits in range(self._earlier_splits, len(retired) + 1):
+            self.serial.use(ShardMap(self.simulation.shards, tuple(sorted(retired[:splits]))))
+            outcomes = self.serial.run(case.setup)
+            assert all(result[0] == "rows" for result in outcomes), f"the serial store refuses {case.setup}: {outcomes}"
+            for index in order:
+                results[index] |= self.serial.run(case.transactions[index])
         (final,) = self.serial.run(case.final_reads)
         return results, final
