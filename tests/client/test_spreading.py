@@ -11,8 +11,9 @@ from tests.client.environments import NoSleepEnvironment
 from tests.client.fake_node import FakeNode, refused, responds
 from tests.client.test_gateway_hints import MakeClient, MakeNode, served_by
 from txstore.client.balancer import AVOID_S, BATCH_CALLS, LoadBalancer
+from txstore.client.connection import Connection
 from txstore.client.discovery import NodeDirectory
-from txstore.errors import Unavailable
+from txstore.errors import AuthenticationFailed, Unavailable
 from txstore.protocol.messages import NodeList
 
 
@@ -123,3 +124,17 @@ def test_a_listed_address_that_never_answers_delays_ever_fewer_calls(env: Any) -
             tries += 1
         env.sleeps.append(1.0)
     assert 5 < tries < 15
+
+
+def test_a_listed_address_of_another_cluster_fails_no_call(
+    nodes: list[FakeNode], client: MakeClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_connection = Connection.open
+
+    async def open_or_refuse(env: Any, address: Any, *arguments: Any) -> Connection:
+        if address == nodes[1].address:
+            raise AuthenticationFailed("it has another secret")
+        return await open_connection(env, address, *arguments)
+
+    monkeypatch.setattr(Connection, "open", open_or_refuse)
+    assert set(homes(client(nodes[0]), 4)) == {1, 3}

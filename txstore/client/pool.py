@@ -325,14 +325,13 @@ class ConnectionPool:
         grace_s = max(0.0, min(seconds, (deadline.left() - seconds) / 4))  # leaves time to try other nodes
         try:
             connection = await Connection.open(self.env, address, self._credential(), seconds, grace_s)
-        except (OSError, FrameError) as error:
+        except (OSError, FrameError, StoreError) as error:
             self._balancer.suspect(node)
+            if not isinstance(error, OSError | FrameError) and node in self._directory.seeds:
+                raise  # but a discovered address may belong to another cluster by now
             reason = "{}:{}: {}".format(*address, error)
             self._dial_errors[node] = NodeDown(reason)
             raise NodeDown(reason) from error
-        except StoreError:
-            self._balancer.suspect(node)
-            raise
         self._check_cluster(connection)
         self._open.add(connection)
         self._directory.index_of[connection.node_id] = node
