@@ -68,7 +68,7 @@ class LoadBalancer:
         self._spread_until = 0.0
 
     def gateways(self, session: int = 0) -> Candidates:
-        """Returns the candidates for a statement or a new transaction. Sessions are numbered from 1."""
+        """Returns the candidates for a one-shot request. Sessions are numbered from 1."""
         serving = self._directory.serving
         if local := self._serving_local():
             return self.candidates(self._choose(local, session))
