@@ -620,7 +620,6 @@ class Driver:
     ) -> None:
         self.node, self.boot = node, boot
         self.locality = locality or Locality(node_name(node))
-        self.copy_limit = RateLimit()
         self.cluster_id = cluster_identity.cluster_id
         self.shards, self.replicas = ShardMap(cluster_identity.shards), cluster_identity.replicas
         self.constants = constants or Constants()
@@ -633,15 +632,12 @@ class Driver:
         self.placement = Placement(self, initial_members, cluster_identity.incarnations)
         self.loader, self._timing = ReplicaLoader(self), timing or timing_for(self.constants.election_timeout_ms)
         self.quiescence = Quiescence(self, self._timing)
-        self.gossip = Gossip(self, self.placement)
         self.timestamps = TimestampBatcher(node, boot)
         self.trace = TraceRecorder(node, env.clock_us)
         self.counts: RequestCounters = RequestCounters()
         self.events = EventLog(node, boot, env.monotonic_ms)
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self)
-        self.balancer = Balancer(self, self.placement)
-        self.mover = Mover(self, self.placement)
         self.groups: dict[int, Group] = {}
         self.dirty: dict[Group, None] = {}  # the groups that may need a drain, in order
         self._outgoing: dict[int, list[tuple[int, Any]]] = {}
@@ -652,13 +648,21 @@ class Driver:
         self._callbacks: list[Callable[[], None]] = []
         self._awaiting_sync: deque[_AwaitingSync] = deque()
         self._is_turn_due = False
+        self._load(records)
+        self.recovery_points = RecoveryPoints(self, initial_members)
+        self.compaction = Compaction(self, node_records, list(boundaries))
+
+    def _load(self, records: dict[int, list[Any]]) -> None:
+        """Starts the replicas, the gateway, and the jobs that move replicas."""
         self.catalog = Catalog()
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
-        self.reporter = Reporter(self, self.placement, self.disk, self.gateway, boot)
-        self.recovery_points = RecoveryPoints(self, initial_members)
-        self.compaction = Compaction(self, node_records, list(boundaries))
+        self.reporter = Reporter(self, self.placement, self.disk, self.gateway, self.boot)
+        self.gossip = Gossip(self, self.placement)
+        self.balancer = Balancer(self, self.placement)
+        self.mover = Mover(self, self.placement)
+        self.copy_limit = RateLimit()
 
     @property
     def is_ready(self) -> bool:

@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 
 from tests.client.environments import NoSleepEnvironment
 from tests.client.fake_node import FakeNode
+from tests.client.gateways import MakeClient, MakeNode, served_by
 from txstore.client.balancer import SPREAD_S
-
-MakeNode = Callable[..., FakeNode]
-MakeClient = Callable[..., Any]
-
-
-def served_by(cluster: Any, count: int) -> list[int]:
-    """Makes `count` calls and returns the nodes that answered."""
-    return [cluster.execute("UPDATE").rows[0][0] for _ in range(count)]
 
 
 def nodes_with_hints(node: MakeNode, *gateways: int) -> list[FakeNode]:

@@ -9,7 +9,7 @@ import pytest
 
 from tests.client.environments import NoSleepEnvironment
 from tests.client.fake_node import FakeNode, refused, responds
-from tests.client.test_gateway_hints import MakeClient, MakeNode, served_by
+from tests.client.gateways import MakeClient, MakeNode, served_by
 from txstore.client.balancer import AVOID_S, BATCH_CALLS, LoadBalancer
 from txstore.client.connection import Connection
 from txstore.client.discovery import NodeDirectory

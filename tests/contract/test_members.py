@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.core.membership import ChangeRefused, Members, promoted, with_learner, without
+from nodes.core.membership import ChangeRefused, Members, with_learner, without
 from nodes.core.paxos.replica import PaxosReplica
-from nodes.core.replicated_log import NotLeader, ReplicatedLog
+from nodes.core.replicated_log import NotLeader
 from tests.contract.log_cluster import LogCluster
-
-Core = type[ReplicatedLog]
+from tests.contract.members import Core, join, members, reconfigure, replace
 
 
 @pytest.fixture
@@ -19,35 +18,6 @@ def cluster(core: Core) -> LogCluster:
     assert cluster.elect() == 1
     cluster.run(3)
     return cluster
-
-
-def reconfigure(cluster: LogCluster, leader: int, members: Members) -> int:
-    """Proposes new members and returns their slot."""
-    slot = cluster[leader].reconfigure(members, cluster[leader].epoch)
-    cluster.pump(leader)
-    return slot
-
-
-def members(cluster: LogCluster, node: int) -> Members:
-    return cluster[node].configuration.members
-
-
-def join(cluster: LogCluster, node: int) -> None:
-    """Lets n1 add the node as a learner, and waits until it has caught up."""
-    reconfigure(cluster, 1, with_learner(members(cluster, 1), node))
-    cluster.run_until(lambda: cluster.join_record(1) is not None)
-    join_record = cluster.join_record(1)
-    assert join_record is not None
-    cluster.join(node, join_record)
-    cluster.run_until(lambda: cluster[1].is_caught_up(node))
-
-
-def replace(cluster: LogCluster, outgoing: int, node: int) -> None:
-    """Lets n1 promote the learner `node`, and then remove `outgoing`."""
-    reconfigure(cluster, 1, promoted(members(cluster, 1), node, outgoing))
-    cluster.run_until(lambda: cluster[1].is_config_stable)
-    reconfigure(cluster, 1, without(members(cluster, 1), outgoing))
-    cluster.run_until(lambda: cluster[1].is_config_stable)
 
 
 def test_a_learner_catches_up_and_does_not_count_for_a_majority(cluster: LogCluster) -> None:

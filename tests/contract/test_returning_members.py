@@ -6,7 +6,7 @@ from nodes.core.membership import promoted, with_learner, without
 from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import LogPosition
 from tests.contract.log_cluster import LogCluster
-from tests.contract.test_members import Core, join, members, reconfigure, replace
+from tests.contract.members import Core, join, members, reconfigure, replace
 
 
 def started(core: Core) -> LogCluster:

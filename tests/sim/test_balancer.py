@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -13,16 +13,16 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.locality import Locality
-from nodes.core.membership import ADD, REMOVE, Configuration, MembershipCommand, NodeDescriptor
+from nodes.core.membership import REMOVE, Configuration, MembershipCommand
 from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.replicas.driver import Driver
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
-from txstore.errors import BadRequest, StoreError
+from tests.sim.orders import ROWS, Operator
+from txstore.errors import BadRequest
 from txstore.protocol import placement
-from txstore.protocol.placement import ChangeSettings, MoveReplica, PlacementView, SplitShard
+from txstore.protocol.placement import MoveReplica, PlacementView, SplitShard
 
-ROWS = 40
 TABLE = (
     "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL, note TEXT)",
     f"INSERT INTO t (id, n) VALUES {', '.join(f'({id}, 0)' for id in range(ROWS))}",
@@ -32,60 +32,6 @@ TABLE = (
 def on_model(test: str) -> None:
     """Runs a test of the rules alone, as the script of a mutant."""
     getattr(importlib.import_module("tests.core.test_balancer"), test)()
-
-
-class Operator:
-    """Uses the first node that runs and has not been told to leave."""
-
-    def __init__(self, cluster: LockstepCluster) -> None:
-        self.cluster = cluster
-        self.leaving: list[int] = []
-        self._updates = 0
-
-    @property
-    def driver(self) -> Driver:
-        return next(each for each in self.cluster.drivers() if each.node not in self.leaving)
-
-    def order(self, order: Any) -> Any:
-        driver, responses = self.driver, list[Any]()
-        rpc = driver.gateway.rpc
-        call: Any = rpc.change_nodes if isinstance(order, MembershipCommand) else rpc.placement
-        call(order, 20_000, responses.append)
-        driver.wake()
-        self.cluster.run_until(lambda: responses)
-        if isinstance(responses[0], StoreError):
-            raise responses[0]
-        return responses[0]
-
-    def configure(self, **changes: int) -> None:
-        self.order(ChangeSettings(changes))
-
-    def add(self, *nodes: int) -> None:
-        for node in nodes:
-            self.cluster.add(node)
-            self.order(MembershipCommand(ADD, node, descriptor=NodeDescriptor(node, b"i%d" % node, "", node)))
-
-    def wait_for(self, condition: Callable[[PlacementView], Any]) -> PlacementView:
-        for _ in range(200):
-            view: PlacementView = self.order(None)
-            if condition(view):
-                return view
-            self.cluster.run(500 * MS)
-        raise AssertionError(view)
-
-    def settle(self) -> PlacementView:
-        view = self.wait_for(lambda view: view.is_settled)
-        self.update_and_check_rows()
-        return view
-
-    def update_and_check_rows(self) -> None:
-        client = Client(self.cluster, self.cluster.drivers().index(self.driver) + 1)
-        client.rounds("UPDATE t SET n = n + 1")
-        self._updates += 1
-        assert client.rows("SELECT count(*), sum(n) FROM t", timeout_ms=10_000) == [[ROWS, ROWS * self._updates]]
-
-    def members(self, group: str) -> Any:
-        return self.driver.placement.members(group)
 
 
 @contextmanager

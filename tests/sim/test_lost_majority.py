@@ -25,7 +25,6 @@ from nodes.core.txn.participant import spilling
 from nodes.core.txn.participant.state import ShardState
 from nodes.messages import RecoveryPoint
 from nodes.recovery.survivor import Rebuilt, Survivor, Unrecoverable
-from nodes.replicas.compaction import read_records
 from nodes.replicas.loader import create_system_tables
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.sql import sequences
@@ -36,13 +35,11 @@ from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.split import CopySlots
 from tests.sim import coverage
 from tests.sim.checks.reference_model import Violation, require
-from tests.sim.env.cluster import SimCluster, SimNode, SimProcess, recovery_point_in
-from tests.sim.env.journal import SimJournal, _read
-from tests.sim.env.stores import SimStores
+from tests.sim.env.cluster import SimCluster, recovery_point_in
 from tests.sim.env.timeline import SECOND
 from tests.sim.faults import FAULT_PHASE
-from tests.sim.lockstep import LockstepCluster
 from tests.sim.simulation import Simulation
+from tests.sim.survivors import DiskCopy, started_alone
 from tests.sim.workloads import growth
 from tests.sim.workloads.operations import ACCOUNTS, Operation, Steps, as_received
 from txstore.protocol import ids
@@ -50,24 +47,6 @@ from txstore.protocol.requests import Reply
 
 PROFILES = ("mixed", "laggard", "network", "crash", "partition", "members", "turnover", "disk", "clocks", "shop")
 COPIES, SKIPPED = 40, 1_000
-
-
-class DiskCopy:
-    """Holds what a node would leave if it crashed now. Each store may have lost its commits since the last sync."""
-
-    def __init__(self, node: SimNode, rng: random.Random) -> None:
-        self.node = node.number
-        self.records = read_records(_read(node.disk.copy()))
-        self.stores = SimStores(rng)
-        self.stores.durable = dict(node.stores.durable)
-        for group, store in node.stores.live.items():
-            if rng.random() < 0.8:
-                store._roll_back()
-                self.stores.durable[group] = store._main.db.serialize("main")
-        self.point = self.choose_point()
-
-    def choose_point(self) -> RecoveryPoint:
-        return recovery_point_in(self.records)
 
 
 class Disasters:
@@ -194,21 +173,6 @@ class Disasters:
         with serving_alone(copy, rebuilt, self.simulation) as run:
             for steps in ([("add", [each, 1]) for each in range(ACCOUNTS)], [("create", ["afterwards"])]):
                 assert run(steps).commit_ts > max([copy.point.ts, *rebuilt.lost.values()])
-
-
-@contextmanager
-def started_alone(copy: DiskCopy, rebuilt: Rebuilt, old: SimCluster) -> Iterator[LockstepCluster]:
-    with closing(LockstepCluster(0, old.cluster_identity.shards, lambda _: None)) as cluster:
-        for number in cluster.nodes:
-            cluster.decommission(number)
-        cluster.close()
-        cluster.nodes |= {number: SimNode(cluster, number) for number in old.nodes}
-        node = cluster.nodes[copy.node]
-        node.stores, process = copy.stores, SimProcess(node)
-        (journal := SimJournal(process, node.disk, node.write_history, node.rng)).read()
-        journal.append(rebuilt.records)
-        node._open(process, journal, read_records(rebuilt.records))
-        yield cluster
 
 
 @contextmanager

@@ -17,8 +17,8 @@ from tests.sim.env.cluster import SimCluster
 from tests.sim.env.stores import SimStores
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
-from tests.sim.test_lost_majority import DiskCopy, started_alone
-from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, rows
+from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, rows
+from tests.sim.survivors import DiskCopy, started_alone
 from txstore.protocol import ids
 from txstore.protocol.placement import ChangeSettings
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED

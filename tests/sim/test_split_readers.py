@@ -19,7 +19,7 @@ from nodes.sql import feed
 from nodes.storage.sqlite import versions
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, lockstep
-from tests.sim.test_splits import ROWS, TABLE, forget_splits, ids_on
+from tests.sim.splitting import ROWS, TABLE, forget_splits, ids_on
 from txstore.errors import BadRequest, NotFound, StoreError
 from txstore.protocol import ids
 from txstore.protocol.feed import Changes

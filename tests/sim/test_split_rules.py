@@ -16,7 +16,7 @@ from nodes.gateway.execution import schema_changes
 from nodes.gateway.execution.shard_reads import TablePages
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, lockstep
-from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start, stored
+from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, ids_on, rows, start, stored
 from tests.support.tiers import long
 from txstore.errors import OutcomeUnknown
 from txstore.protocol.messages import ROLLBACK

@@ -13,7 +13,7 @@ from nodes.gateway.base.tasks import Future
 from nodes.gateway.execution import table_cache, template_copy
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, lockstep
-from tests.sim.test_splits import ROWS, SUM, TABLE, TOTAL, forget_splits, rows, start
+from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, forget_splits, rows, start
 from tests.sim.workloads.operations import as_received
 from txstore.protocol.requests import Reply, Request, Statement, StatementContext
 

@@ -13,64 +13,13 @@ from nodes.core.engine import StoreBlocked
 from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.core.txn.messages import Decide
 from nodes.core.txn.participant.draining import CLOSED, DRAINING
-from nodes.sql import keys
-from nodes.sql.shard_map import ShardMap
 from tests.sim.env.timeline import MS, SECOND
-from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.lockstep import Client, lockstep
+from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, forget_splits, ids_on, rows, start, stored
 from tests.sim.workloads.operations import as_received
-from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, TxnRequest
 from txstore.protocol.requests import COMMITTED, EXPIRED, Reply, Request, Statement
-
-ROWS = 40
-TABLE = (
-    "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL)",
-    f"INSERT INTO t VALUES {', '.join(f'({id}, {id})' for id in range(ROWS))}",
-)
-TOTAL, SUM = "SELECT count(*), sum(n) FROM t", sum(range(ROWS))
-
-
-def ids_on(shard: int) -> list[int]:
-    return [id for id in range(ROWS) if keys.shard_slot(["INT"], [id]) in ShardMap(2).slots_of(shard)]
-
-
-def begin(client: Client, *statements: str) -> str:
-    client._count(partial(client.driver.gateway.interactive.begin, 0, b""))
-    id: str = client.response.id
-    for sql in statements:
-        assert not isinstance(call(client, id, RUN, sql), StoreError), client.response
-    return id
-
-
-def call(client: Client, id: str, op: int, *statements: str) -> Any:
-    request = TxnRequest(0, id, op, 0, [Statement(sql) for sql in statements])
-    client._run(partial(client.driver.gateway.interactive.handle, request))
-    return client.response
-
-
-def start(client: Client, sql: str) -> list[Any]:
-    client.request(sql, timeout_ms=30_000)((responses := list[Any]()).append)
-    client.driver.wake()
-    return responses
-
-
-def rows(client: Client, sql: str) -> Any:
-    return client.rows(sql, timeout_ms=10_000)
-
-
-def stored(cluster: LockstepCluster, shard: int) -> list[list[Any]]:
-    """Returns the rows of `t` and their history, which must be the same on all replicas."""
-    cluster.run(200 * MS)
-    found = []
-    for driver in cluster.drivers():
-        replica: Any = driver.groups[shard]
-        replica.flush()
-        name = replica.store.table_named("t").physical
-        queries = [f"SELECT id, n, _ts FROM {each} ORDER BY id, _ts" for each in (name, f"{name}__history")]
-        found.append([replica.store._main.read(sql) for sql in queries])
-    assert all(each == found[0] for each in found)
-    return found[0]
 
 
 def test_children_have_the_rows_and_the_history_and_nothing_crosses_the_network() -> None:
@@ -88,13 +37,6 @@ def test_children_have_the_rows_and_the_history_and_nothing_crosses_the_network(
         client._count(partial(client.driver.gateway.submit, past, 0, False, b"", lambda id: None))
         assert client.response.results[0].rows == [[ROWS, SUM]]
         assert not any(kind is SnapshotChunk for _, kind in cluster.sent)
-
-
-def forget_splits(client: Client) -> None:
-    """Gives the gateway the initial map, so that each of its routes is refused once."""
-    driver: Any = client.driver
-    driver.shards = ShardMap(2)
-    driver.placement.on_retired = lambda shard: setattr(driver, "shards", driver.shards.after_split(shard))
 
 
 def test_no_statement_fails_because_of_an_outdated_route() -> None:

@@ -16,7 +16,7 @@ from nodes.gateway.dispatch.local_reads import MAX_SHARDS
 from nodes.messages import peer_codec
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
-from tests.sim.test_balancer import Operator
+from tests.sim.orders import Operator
 from tests.support.tiers import long
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, RUN, TxnRequest

@@ -6,11 +6,9 @@ order. If a line ends with `-- refused`, only the store gets it, and must refuse
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from tests.sql.differential import REFUSED, DatabasePair, difference
+from tests.sql.script_runs import SCRIPTS, mismatch
 from tests.support.tiers import long
 
 LONG_SCRIPTS = (
@@ -39,20 +37,6 @@ LONG_SCRIPTS = (
     "not_valid",
     "materialized",
 )
-SCRIPTS = sorted(Path(__file__).with_name("scripts").glob("*.sql"))
-
-
-def mismatch(databases: DatabasePair, line: str) -> str:
-    sql, _, mark = line.partition(" -- ")
-    if mark == "refused":
-        return "" if (ours := databases.ours.query(sql)).error == REFUSED else f": it is not refused: {ours}"
-    theirs, ours = databases.query(sql)
-    if bool(theirs.error) != (mark == "fails"):
-        return f": its mark does not fit PostgreSQL's answer: {theirs}"
-    is_new_index = theirs.message.startswith("could not create unique index")  # the store reports the duplicate
-    if theirs.message != ours.message and not is_new_index:
-        return f": {theirs}, but the store says {ours}"
-    return difference(theirs, ours, is_ordered="ORDER BY" in sql)
 
 
 @pytest.mark.parametrize(

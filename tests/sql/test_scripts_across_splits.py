@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.sql.differential import PATHS, DatabasePair, PostgresClient, StoreClient
-from tests.sql.test_scripts import SCRIPTS, mismatch
+from tests.sql.script_runs import SCRIPTS, mismatch
 from tests.support.cluster import running_cluster
 from tests.support.reference import reference
 from tests.support.waiting import eventually

@@ -15,11 +15,12 @@ from datetime import timedelta
 import httpx
 import psycopg
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from nodes.core.locality import Locality
 from nodes.runtime.config import load
-from tests.support.cluster import ROOT, free_ports
+from tests.e2e.hosts.joining import connect, host_ports, set_up
+from tests.support.cluster import ROOT
 from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server import agent
@@ -32,22 +33,6 @@ from txstore.server.operations.subcommands import configure
 from txstore.server.pgwire import admin_client
 
 MAIL = {"TXSTORE_MAIL_TO": "operators@example.com"}
-
-
-def host_ports() -> dict[str, str]:
-    return dict(zip(up.HOST_PORTS.values(), map(str, free_ports(4)), strict=True))
-
-
-def set_up(data_dir: DataDir, *arguments: str, **variables: str) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in {"TXSTORE_HOME": str(data_dir.path), **host_ports(), **variables}.items():
-            patch.setenv(name, value)
-        call_command(*arguments, "--no-start")
-
-
-def connect(data_dir: DataDir, password: str, sslmode: str = "verify-full") -> psycopg.Connection:
-    url = f"{data_dir.require_host().sql_url}/txstore?user=admin"
-    return psycopg.connect(url, password=password, sslmode=sslmode, sslrootcert=data_dir.ca_file, autocommit=True)
 
 
 @pytest.fixture(scope="module")

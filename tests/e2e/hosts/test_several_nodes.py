@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.hosts.test_joining import connect, set_up
+from tests.e2e.hosts.joining import connect, set_up
 from tests.support.cluster import free_ports
 from tests.support.up import Up, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
