@@ -407,7 +407,7 @@ class FaultInjector:
         """Crashes the leader, and again when it votes, while two candidates that cannot reach each other compete."""
         group = self._group("c1", "s0", "s1", "s2")
         voter = self._leader_of(group)
-        if not voter:
+        if not voter or len(self.cluster.members()) < 3:
             return
         code = ids.group_code(group)
         one, other = self.rng.sample([node for node in self.cluster.members() if node != voter], 2)

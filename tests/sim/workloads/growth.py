@@ -138,7 +138,10 @@ class Growth:
             return
         self._splitting.append(shard)
         if (long_work := self._long_work) is not None:
-            self._set_trap(shard, "_request_drain", lambda node: long_work()) if rng.random() < 0.7 else long_work()
+            if rng.random() < 0.7:
+                self._set_trap(shard, "_request_drain", lambda node: long_work())
+            else:
+                long_work()
         if faults is not None:
             for step in rng.sample(SPLIT_STEPS, 2):
                 self._set_trap(shard, step, lambda node: faults.crowd(ids.group_code(shard)))

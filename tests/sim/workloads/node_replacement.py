@@ -83,6 +83,8 @@ class NodeReplacement:
             if isinstance(response, StoreError) and not isinstance(response, Unavailable | OutcomeUnknown):
                 if "would have no majority" in str(response):
                     return  # it must be accepted once the faults are healed
+                if command.action == ADD and command.node in self.leaving and command not in self._commands:
+                    return  # this repetition has arrived after the node's removal
                 raise Violation("15 orders", f"{command} is refused: {response}")
             if isinstance(response, NodeRemovals) and self._commands[:1] == [command]:
                 self._commands.pop(0)
