@@ -218,7 +218,13 @@ class Group:
         return 0 < epoch == self.served_epoch and len({self.node, node}.intersection(members.voters)) >= members.quorum
 
     def timestamp(self, callback: Callable[[int], None]) -> None:
-        self.driver.timestamp(callback)
+        def on_timestamp(ts: int) -> None:
+            try:
+                callback(ts)
+            except ReplicaStopped as error:
+                self.fail(error)
+
+        self.driver.timestamp(on_timestamp)
 
     def new_txn_id(self, ts: int) -> bytes:
         attempts = self.driver.gateway.attempts

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -15,10 +16,11 @@ from nodes.replicas.driver import Driver, Group
 from nodes.sql.schema import Fragment
 from tests.core.txn.fakes import execute
 from tests.sim.env.timeline import MS, SECOND
+from tests.sim.lockstep import lockstep
 from tests.sim.simulation import ACCOUNTS, Simulation
 from tests.sim.workloads.operations import INITIAL_BALANCE, Steps, shard_of
 from tests.support.tiers import long
-from txstore.errors import ReplicaStopped
+from txstore.errors import ReplicaStopped, StoreDamaged
 from txstore.protocol import ids
 from txstore.protocol.requests import Reply
 
@@ -120,3 +122,11 @@ def test_a_follower_whose_store_has_fallen_back_does_not_lead(seed: int) -> None
         assert request.response is not None
     finally:
         simulation.cluster.close()
+
+
+def test_damage_that_is_found_when_a_timestamp_arrives_stops_only_its_replica() -> None:
+    with lockstep() as cluster:
+        leader = cluster.leader_of("s1")
+        leader.timestamp(Mock(side_effect=StoreDamaged("a page is damaged")))
+        cluster.run_until(lambda: cluster.leader_of("s1") not in (None, leader))
+        assert "a page is damaged" in leader.stopped
