@@ -44,7 +44,7 @@ class Tables:
 class FakeHost:
     """A fake node in a cluster of three."""
 
-    node, boot, now, shards = 1, 1, 0, 6
+    node, boot, now, shards = 1, 1, 0, ShardMap(6)
 
     def leader_of(self, group: str) -> int:
         return 0 if group == "s2" else 3

@@ -14,6 +14,7 @@ from nodes.core.txn.messages import (
     ENDED,
     FAILED,
     NOT_LEADER,
+    RETIRED,
     STALE,
     TIMED_OUT,
     TXN_TOO_OLD,
@@ -108,7 +109,7 @@ def test_long_values_are_truncated_only_in_the_message() -> None:
 
 
 def test_every_cause_has_a_name_for_the_counters() -> None:
-    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TXN_TOO_OLD, DEADLOCK}, (
+    assert set(CAUSES) == {WOUNDED, TIMED_OUT, STALE, ENDED, BUSY, TXN_TOO_OLD, DEADLOCK, RETIRED}, (
         "CAUSES omits only NOT_LEADER and FAILED"
     )
     assert NOT_LEADER not in CAUSES

@@ -23,6 +23,7 @@ class Group:
     """A fake group on a leader that has not yet applied its own first entry."""
 
     group, now, served_epoch = "s1", 0, 0
+    expects_local_store = False
     flush: Callable[[], None]
     stopped: str
     leader: int
