@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from pathlib import Path
 
 from tests.support import lint
@@ -40,3 +41,17 @@ def test_no_file_imports_a_test_file():
 
 def test_random_numbers_in_tests_have_a_seed():
     assert violations(lambda path: lint.unseeded(path.read_text(), lint.module_name(path)), lint.source_files()) == []
+
+
+def test_no_inner_coroutine_of_a_node_has_a_closure():
+    """mypyc compiles that, but the coroutine then fails to find the outer function's variables."""
+
+    def functions_in(parent: ast.AST) -> list[ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda]:
+        kinds = ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda
+        return [each for each in ast.walk(parent) if isinstance(each, kinds) and each is not parent]
+
+    def check(path: Path) -> list[str]:
+        inner = [each for outer in functions_in(ast.parse(path.read_text())) for each in functions_in(outer)]
+        return [each.name for each in inner if isinstance(each, ast.AsyncFunctionDef) and functions_in(each)]
+
+    assert violations(check, sorted((lint.ROOT / "nodes" / "gateway").rglob("*.py"))) == []

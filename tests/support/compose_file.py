@@ -15,7 +15,7 @@ from typing import Any
 import yaml
 from opentelemetry.sdk import environment_variables as opentelemetry_variables
 
-from nodes.runtime.config import METRICS
+from nodes.runtime.config import OPTIONAL_VARIABLES
 from nodes.runtime.config import VARIABLES as NODE_VARIABLES
 from txstore.protocol.credentials import CLIENT, FILES, OPERATOR
 
@@ -153,7 +153,7 @@ def _check_variables(compose: Compose) -> Iterator[str]:
     for name, service in our_services(compose).items():
         variables = service["environment"].keys()
         if "nodes" in service["command"]:
-            wrong = variables ^ {*NODE_VARIABLES.values(), METRICS}
+            wrong = variables ^ {*NODE_VARIABLES.values(), OPTIONAL_VARIABLES["metrics"]}
         else:
             known = server_variables() | set(vars(opentelemetry_variables) if name == "web" else ())
             wrong = {each for each in variables if each.removesuffix("_FILE") not in known}

@@ -48,9 +48,7 @@ async def attempt_in_steps(
         try:
             await work(access)
             if not session.shards:  # a commit needs a participant
-                await across_splits(
-                    gateway.host, lambda: access.run({gateway.statements.any_shard(): [NO_OP]}, deadline)
-                )
+                await across_splits(gateway.host, partial(_join_any_shard, gateway, access, deadline))
         except StoreError as error:
             return Refused(txn, commit_group, FAILED, error=error.info)
         except StalePlan as stale:
@@ -79,6 +77,10 @@ async def attempt_in_steps(
     outcome = await ended
     del attempts.running[txn]
     return outcome
+
+
+async def _join_any_shard(gateway: Services, access: LockingAccess, deadline: int) -> None:
+    await access.run({gateway.statements.any_shard(): [NO_OP]}, deadline)
 
 
 async def run_internal_txn(gateway: Services, user: int, deadline: int, work: TxnBody, priority: bytes = b"") -> None:
