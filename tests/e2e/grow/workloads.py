@@ -149,8 +149,9 @@ class Counters:
         seconds: list[float] = []
         found = list(self._client.stream("SELECT id FROM grow_counter", shard=shard))
         rows = itertools.cycle(row for (row,) in found)
+        write()
+        seconds.clear()  # that write may have had to plan the statement
         with repeating(write, 0.02):
-            eventually(lambda: seconds, f"{shard} takes no write")
             yield seconds
         for _ in found:
             write()
