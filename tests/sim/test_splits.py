@@ -13,6 +13,7 @@ from nodes.core.engine import StoreBlocked
 from nodes.core.snapshot_transfer import SnapshotChunk
 from nodes.core.txn.messages import Decide
 from nodes.core.txn.participant.draining import CLOSED, DRAINING
+from nodes.replicas.placement import Placement
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, forget_splits, ids_on, rows, start, stored
@@ -235,3 +236,24 @@ def test_a_voter_that_missed_a_split_and_its_parent_still_makes_a_majority() -> 
         for node in (1, 3):
             cluster.start(node)
         assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM]]
+
+
+@pytest.mark.parametrize("is_interactive", [False, True])
+def test_a_write_that_reaches_a_child_before_its_replica_is_repeated_at_once(is_interactive: bool) -> None:
+    with lockstep(*TABLE) as cluster:
+        client, sql = Client(cluster, cluster.leader_of("s1").node), f"UPDATE t SET n = 0 WHERE id = {ids_on(3)[0]}"
+        client.rows(sql)
+        step = TxnRequest(0, begin(client), RUN, 0, [Statement(sql)])
+        with patch.object(Placement, "_join", autospec=True) as join:
+            cluster.request_split("s1")
+            cluster.run_until(lambda: join.call_count == 6)
+            responses = [] if is_interactive else start(client, sql)
+            if is_interactive:
+                client.driver.gateway.interactive.handle(step, responses.append)
+                client.driver.wake()
+            cluster.run(MS)
+        for each in join.call_args_list:
+            Placement._join(*each.args)
+        cluster.run_until(lambda: cluster.leader_of("s3"))
+        cluster.run(200 * MS)
+        assert [isinstance(each, Exception) for each in responses] == [False]
