@@ -5,7 +5,8 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+import msgspec
+from msgspec.structs import asdict, replace
 
 from nodes.constants import SYSTEM_SHARD
 from nodes.core.balancer.planner import begin, replica_move, split_move
@@ -74,8 +75,8 @@ def _settings(settings: BalancerSettings, order: ChangeSettings) -> BalancerSett
             raise _refusal(f"{name} must be from {low} to {high:,}, not {value}")
         if name == "split_bytes" and 0 < value < MIN_SPLIT_BYTES:
             raise _refusal(f"split_bytes must be 0 or at least {MIN_SPLIT_BYTES:,}, not {value}")
-        settings = replace(settings, **{name: bool(value) if name == "is_paused" else int(value)})
-    return settings
+    changed = asdict(settings) | {name: int(value) for name, value in order.changes.items()}
+    return msgspec.convert(list(changed.values()), BalancerSettings, strict=False)  # this makes `is_paused` a bool
 
 
 def _group(state: ClusterState, name: str) -> GroupState:
