@@ -17,7 +17,7 @@ from pathlib import Path
 
 from nodes.core.engine import Store, StoreBlocked
 from nodes.storage.files import FileSystem
-from nodes.storage.sqlite.split import ChildEngine
+from nodes.storage.sqlite.child import ChildEngine
 
 _NAME = re.compile(r"(?P<group>[cs]\d+)\.(?P<number>\d+)\.db")
 _STORE_FILE = re.compile(r"[cs]\d+\.(\d+\.db(-wal|-shm|\.copy-\d+)?|incoming|split-\d+(-wal|-shm)?)")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+from nodes.compile import _modules
 from tests.support import lint
 
 
@@ -55,3 +56,21 @@ def test_no_inner_coroutine_of_a_node_has_a_closure():
         return [each.name for each in inner if isinstance(each, ast.AsyncFunctionDef) and functions_in(each)]
 
     assert violations(check, sorted((lint.ROOT / "nodes" / "gateway").rglob("*.py"))) == []
+
+
+def test_no_interpreted_class_of_a_node_inherits_from_a_compiled_one(monkeypatch):
+    """Only making an instance would show that."""
+    monkeypatch.chdir(lint.ROOT)
+
+    compiled = {".".join(path.with_suffix("").parts) for path in _modules()}
+
+    def check(path: Path) -> list[str]:
+        body = ast.parse(path.read_text()).body
+        imports = [each for each in body if isinstance(each, ast.ImportFrom) and each.module in compiled]
+        native = {alias.name for each in imports for alias in each.names}
+        return [
+            each.name for each in body if isinstance(each, ast.ClassDef) and native & {*map(ast.unparse, each.bases)}
+        ]
+
+    interpreted = set(Path("nodes").rglob("*.py")).difference(_modules())
+    assert violations(check, sorted(lint.ROOT / each for each in interpreted)) == []

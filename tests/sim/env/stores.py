@@ -20,9 +20,9 @@ import apsw
 
 from nodes.core.engine import Store
 from nodes.sql.time_budget import LOOP_BUDGET
+from nodes.storage.sqlite.child import ChildEngine
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
-from nodes.storage.sqlite.split import ChildEngine
 from nodes.storage.sqlite.store import SqliteStore
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
