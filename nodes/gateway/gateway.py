@@ -17,7 +17,6 @@ from nodes.core.txn.messages import (
     Deadlock,
     InDoubt,
     InDoubtResponse,
-    LeaderRedirect,
     Refused,
     SchemaChangeHeartbeat,
     SkipQueue,
@@ -103,7 +102,6 @@ class Gateway(Services):
             **dict.fromkeys(RESPONSES, self.rpc.receive),
             **self.reads.handlers,
             Refused: self._on_refused,
-            LeaderRedirect: self._on_redirect,
             StepResponse: self._on_step_response,
             ForwardRequest: lambda sender, message: self.interactive.forwarder.on_request(message),
             ForwardResponse: lambda sender, message: self.interactive.forwarder.on_response(message),
@@ -210,17 +208,6 @@ class Gateway(Services):
         self.attempts.receive(sender, message)
         if (session := self.interactive.session_of(message.txn)) is not None:
             session.on_refused(sender, message)
-
-    def _on_redirect(self, sender: int, message: LeaderRedirect) -> None:
-        """A node without a replica of the group names no transaction, so all are told."""
-        self.attempts.receive(sender, message)
-        if message.txn:
-            return
-        for attempt in self.attempts.running.values():
-            attempt.on_no_replica(message.group, sender)
-        for txn in (*self.interactive.open, *self.attempts.sessions):
-            if (session := self.interactive.session_of(txn)) is not None:
-                session.on_no_replica(message.group, sender)
 
     def _on_step_response(self, sender: int, message: StepResponse) -> None:
         if (session := self.interactive.session_of(message.txn)) is not None:

@@ -112,6 +112,7 @@ APPLY_SPLIT_TICKS = 20  # a follower may hear of a split this long before it app
 HANDOVERS_KEPT = 64  # remembered handover requests
 REPEAT_TIMESTAMP_TICKS = 6
 MAX_ROUNDS = 64
+MAX_EARLY_MESSAGES = 1_000  # these wait for a replica that is about to start
 
 
 class Group:
@@ -660,6 +661,7 @@ class Driver:
 
     def _load(self, records: dict[int, list[Any]]) -> None:
         """Starts the replicas, the gateway, and the jobs that move replicas."""
+        self._early: deque[tuple[int, int, Any]] = deque(maxlen=MAX_EARLY_MESSAGES)
         self.catalog = Catalog()
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
@@ -703,6 +705,8 @@ class Driver:
         self.stores.drop(name, None)
         self.loader.build(name, records)
         self.log.info("%s: this node has started a replica", name)
+        for _ in range(len(self._early)):
+            self._deliver(*self._early.popleft())
 
     def awake_groups(self) -> list[Replica]:
         """Returns the replicas that are neither stopped nor quiescent."""
@@ -942,6 +946,8 @@ class Driver:
         if group is None or group.stopped:
             if type(message) not in LOG_MESSAGES:
                 self.gossip.redirect(sender, ids.group_name(code))
+                if self.placement.is_joining(code):  # after a split, the redirect may well name this node again
+                    self._early.append((sender, code, message))
             return
         if type(message) in LOG_MESSAGES:
             group.receive_log(sender, message)

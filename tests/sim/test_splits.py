@@ -238,10 +238,10 @@ def test_a_voter_that_missed_a_split_and_its_parent_still_makes_a_majority() -> 
         assert rows(Client(cluster, 1), TOTAL) == [[ROWS, SUM]]
 
 
-@pytest.mark.parametrize("is_interactive", [False, True])
-def test_a_write_that_reaches_a_child_before_its_replica_is_repeated_at_once(is_interactive: bool) -> None:
+@pytest.mark.parametrize(("verb", "is_interactive"), [("DELETE", False), ("DELETE", True), ("SELECT n", False)])
+def test_a_request_that_reaches_a_child_before_its_replica_is_repeated_at_once(verb: str, is_interactive: bool) -> None:
     with lockstep(*TABLE) as cluster:
-        client, sql = Client(cluster, cluster.leader_of("s1").node), f"UPDATE t SET n = 0 WHERE id = {ids_on(3)[0]}"
+        client, sql = Client(cluster, cluster.leader_of("s1").node), f"{verb} FROM t WHERE id = {ids_on(3)[0]}"
         client.rows(sql)
         step = TxnRequest(0, begin(client), RUN, 0, [Statement(sql)])
         with patch.object(Placement, "_join", autospec=True) as join:

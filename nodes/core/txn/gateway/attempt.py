@@ -316,12 +316,6 @@ class Attempt:
         if self.state == DECIDING:
             self._decide_sent_to = 0
 
-    def on_no_replica(self, shard: str, node: int) -> None:
-        """Resends at the next tick, even to the same node: after a split, that is about to start the leader."""
-        part = self._parts.get(shard)
-        if self.state == EXECUTING and part is not None and part.sent_to == node:
-            part.sent_to = 0
-
     def on_decided(self, message: Decided) -> None:
         if self.state != DECIDING:
             return

@@ -156,12 +156,6 @@ class TxnSession:
             {} if failed else {response.shard: response.rows for response in responses}, failed[0] if failed else None
         )
 
-    def on_no_replica(self, shard: str, node: int) -> None:
-        """Resends a first step at the next tick, as `Attempt.on_no_replica` does."""
-        progress = self.shards.get(shard)
-        if progress is not None and not progress.incarnation and progress.sent_to == node:
-            progress.sent_to = 0
-
     def on_refused(self, sender: int, message: Refused) -> None:
         progress = self.shards.get(message.shard)
         if self.state == DONE or progress is None:
