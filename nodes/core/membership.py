@@ -256,7 +256,7 @@ def _apply_add(members: Members, command: MembershipCommand, cluster_nodes: set[
     if command.node in cluster_nodes:
         raise BadRequest(f"there is a node {name}; give the new one a number of its own, and replace {name} by it")
     if descriptor is None:
-        message = f"{name} has not asked to join: start it, with this cluster's founders as [nodes] in its"
+        message = f"{name} has not asked to join: start it, with this cluster's initial nodes as [nodes] in its"
         raise NotFound(f"{message} configuration, and wait until it reaches one of them")
     updated = replace(membership, joined=(*membership.joined, descriptor))
     return replace(with_learner(members, command.node), membership=updated)

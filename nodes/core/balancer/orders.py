@@ -81,7 +81,7 @@ def _settings(settings: BalancerSettings, order: ChangeSettings) -> BalancerSett
 
 def _group(state: ClusterState, name: str) -> GroupState:
     if name not in state.groups:
-        raise NotFound(f"there is no group {name}")
+        raise NotFound(f"there is no group {name}: the placement lists all; nothing happened")
     return state.groups[name]
 
 
@@ -111,7 +111,7 @@ def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
         if (last.kind, last.source, last.target, last.cancel_reason) == (MOVE, source, target, ""):
             return None
     if target not in state.nodes:
-        raise NotFound(f"there is no node {node_name(target)}")
+        raise NotFound(f"there is no node {node_name(target)}: add it first; nothing happened")
     if source not in group.voters:
         raise NotFound(f"{node_name(source)} has no replica of {group.name}: it is on {names(group.voters)}")
     move = replica_move(group, source, target, ORDERED)
