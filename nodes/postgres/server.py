@@ -26,7 +26,7 @@ import tarfile
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -54,7 +54,7 @@ log = logging.getLogger("txstore.node")
 
 
 class PostgresStartError(OSError):
-    """The machine has no PostgreSQL of the right version, or no place for it."""
+    """The machine has no PostgreSQL of the right version, or cannot run it."""
 
 
 def installation() -> Path:
@@ -91,6 +91,11 @@ class PostgresServer:
     """`socket_dir` is the directory in which clients find the socket. Raises PostgresStartError."""
 
     def __init__(self) -> None:
+        if not hasattr(os, "pidfd_open"):
+            raise PostgresStartError(
+                f"{sys.executable} was built without os.pidfd_open, as conda-forge's Python is. A node needs it to"
+                " watch its PostgreSQL: use the Python of your distribution"
+            )
         self._installed = self._programs = installation()
         self._user = pwd.getpwnam("nobody") if os.geteuid() == 0 else None
         self._shared = _shared_directory()
@@ -139,14 +144,14 @@ class PostgresServer:
             stale.unlink()
         settings = {**SETTINGS, "unix_socket_directories": self.socket_dir, "extension_control_path": f"{data}:$system"}
         options = [f"--{name}={value}" for name, value in settings.items()]
-        with self._start("postgres", "-D", data, *options, stderr=None) as process:
+        with self._start("postgres", "-D", data, *options, stderr=None) as process, ExitStack() as cleanup:
+            cleanup.callback(process.send_signal, signal.SIGQUIT)  # leaving the block waits for the process
             ended = os.pidfd_open(process.pid)
+            cleanup.callback(os.close, ended)
             while not (ready := select.select([shutdown_fd, ended], [], [], WATCH_S)[0]) and data.exists():
                 shrink_abandoned(self.socket_dir)
             if shutdown_fd not in ready:
                 log.error("the private PostgreSQL has ended or lost its files, and is started again")
-            os.close(ended)
-            process.send_signal(signal.SIGQUIT)
 
     def _template(self) -> Path:
         """Returns an archive of a prepared data directory. The first node on a machine makes it."""
