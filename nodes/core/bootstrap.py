@@ -19,7 +19,9 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
+from nodes.core.locality import Locality
 from nodes.core.membership import ClusterMembership, NodeDescriptor, descriptor_of
 from txstore.protocol.ids import node_name
 
@@ -27,12 +29,14 @@ RESEND_TICKS = 4
 
 
 class ClusterIdentity(msgspec.Struct, array_like=True, frozen=True, tag=190):
-    """This record and message holds the cluster's permanent settings. `incarnations` is keyed by node number."""
+    """This record and message holds the cluster's permanent settings. `incarnations` and `localities` describe the
+    initial nodes at the bootstrap, by their numbers. A cluster that 0.3.0 has created has no `localities`."""
 
     cluster_id: bytes
     incarnations: dict[int, bytes]
     shards: int
     replicas: int
+    localities: dict[int, Locality] = {}
 
 
 class Incarnation(msgspec.Struct, array_like=True, frozen=True, tag=191):
@@ -58,6 +62,7 @@ class Announce(msgspec.Struct, array_like=True, tag=60):
     cluster_identity: ClusterIdentity | None
     host: str = ""
     port: int = 0
+    locality: Locality | None = None
 
 
 class BootstrapRequest(msgspec.Struct, array_like=True, tag=61):
@@ -107,6 +112,7 @@ class Bootstrapper:
         membership: Callable[[], ClusterMembership] = ClusterMembership,
         address: tuple[str, int] = ("", 0),
         contacts: tuple[int, ...] = (),
+        locality: Locality | None = None,
     ) -> None:
         self.me = me
         self.nodes = nodes
@@ -122,8 +128,7 @@ class Bootstrapper:
         self._on_complete = on_complete
         self._on_refused = on_refused
         self._cluster_membership = membership
-        self._address = address
-        self._announced: dict[int, bytes] = {me: incarnation}
+        self._announced = {me: Announce(incarnation, None, *address, locality)}
         self._acknowledged = {me}
 
     def tick(self, now: int) -> None:
@@ -137,7 +142,7 @@ class Bootstrapper:
         durable = self.cluster_identity if self._is_durable else None  # sending the cluster identity acknowledges it
         for node in self.seeds:
             if node != self.me:
-                self._send(node, Announce(self._incarnation, durable, *self._address))
+                self._send(node, replace(self._announced[self.me], cluster_identity=durable))
 
     def receive(self, sender: int, message: Any) -> None:
         if isinstance(message, Announce):
@@ -160,7 +165,7 @@ class Bootstrapper:
         elif self.is_complete and self.cluster_identity is not None:
             self._send(sender, BootstrapComplete(self.cluster_identity, self._cluster_membership()))
         else:
-            self._announced[sender] = message.incarnation
+            self._announced[sender] = message
             if message.cluster_identity is not None and message.cluster_identity == self.cluster_identity:
                 self._acknowledged.add(sender)
 
@@ -191,13 +196,18 @@ class Bootstrapper:
             return
         if self.cluster_identity is None:
             if len(self._announced) == len(self.nodes):
-                self._persist(self._new_identity(dict(sorted(self._announced.items()))), self._coordinate)
+                self._persist(self._announced_identity(), self._coordinate)
         elif self._is_durable and len(self._acknowledged) == len(self.nodes):
             self._complete()
         elif self._is_durable:
             for node in self.nodes:
                 if node not in self._acknowledged:
                     self._send(node, BootstrapRequest(self.cluster_identity))
+
+    def _announced_identity(self) -> ClusterIdentity:
+        announced = sorted(self._announced.items())
+        identity = self._new_identity({node: each.incarnation for node, each in announced})
+        return replace(identity, localities={node: each.locality for node, each in announced if each.locality})
 
     def _persist(self, cluster_identity: ClusterIdentity, callback: Callable[[], None]) -> None:
         self.cluster_identity = cluster_identity

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from nodes.core.locality import Locality
 from txstore.errors import BadRequest, NotFound
 from txstore.protocol.ids import MAX_NODE, node_name
 from txstore.protocol.placement import BalancerSettings
@@ -65,6 +66,7 @@ class ClusterMembership(msgspec.Struct, array_like=True, frozen=True):
     moves: tuple[Move, ...] = ()
     ended_moves: tuple[Move, ...] = ()
     last_move_id: int = 0
+    localities: dict[int, Locality] = {}  # only those that the cluster identity lacks, or that have changed
 
 
 class Split(msgspec.Struct, array_like=True, frozen=True):

@@ -56,7 +56,7 @@ from nodes.core.txn.entries import (
 from nodes.core.txn.participant.state import ShardState
 from nodes.messages import NODE_CODE, RecoveryPoint, encode_record
 from nodes.replicas.loader import create_system_tables
-from nodes.replicas.router import initial_configurations, initial_placement
+from nodes.replicas.router import initial_configurations
 from nodes.sql import sequences
 from nodes.sql.schema import SEQUENCE, Image, TableDef
 from nodes.sql.shard_map import ShardMap
@@ -185,8 +185,7 @@ class Survivor:
         self, identity: ClusterIdentity, point: RecoveryPoint, records: dict[int, list[Any]]
     ) -> dict[str, StoppedReplica]:
         """Deletes the other stores, which a later split or move would mistake for its own."""
-        voters = initial_placement(len(identity.incarnations), identity.shards, identity.replicas)
-        initial, replicas = initial_configurations(voters, identity.incarnations), {}
+        initial, replicas = initial_configurations(identity), {}
         journaled = [ids.group_name(code) for code in sorted(records) if code != NODE_CODE]
         for name in dict.fromkeys([*initial, *self._map.names, *journaled]):
             own, is_retired = records.get(ids.group_code(name), []), ids.group_code(name) in point.splits

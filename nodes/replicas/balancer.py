@@ -13,7 +13,6 @@ from nodes.core.balancer.planner import advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
 from nodes.core.host import GATEWAY
-from nodes.core.locality import Locality
 from nodes.core.membership import Configuration, MembershipCommand
 from nodes.core.replicated_log import TICK_MS
 from nodes.messages import AdminRequest, AdminResponse
@@ -136,6 +135,7 @@ class Balancer:
             initial_system_voters=len(placement.initial_configs[SYSTEM_SHARD].members.voters),
             is_steady=(driver.now - self._steady_since) * TICK_MS >= driver.constants.rebalance_after_ms,
             clock_ms=system.clock_ms,
+            initial_localities=placement.initial_localities,
         )
 
     def _node_state(self, node: int) -> NodeState:
@@ -143,7 +143,7 @@ class Balancer:
         silent_ticks = now - max(self._heard_at.get(node, 0), self._watched_since.get(node, now))
         down_ms = 0 if node in self._up else max(1, silent_ticks * TICK_MS)
         if report is None:
-            return NodeState(Locality(""), 0, down_ms)
+            return NodeState(self._placement.locality_of(node), 0, down_ms)
         return NodeState(report.locality, report.spare_bytes, down_ms, report.has_clients and not down_ms)
 
     def _group_state(self, name: str, config: Configuration, lead: tuple[int, LeaderReport] | None) -> GroupState:

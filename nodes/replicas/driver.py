@@ -80,7 +80,7 @@ from nodes.recorders.activity import (
 )
 from nodes.recorders.lock_waits import LockWaits
 from nodes.recorders.trace import TraceRecorder
-from nodes.replicas import tombstones
+from nodes.replicas import deleted_shards
 from nodes.replicas.balancer import Balancer
 from nodes.replicas.clock import SlewingClock
 from nodes.replicas.compaction import Compaction
@@ -95,7 +95,7 @@ from nodes.replicas.quiescence import Quiescence
 from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.recovery_points import RecoveryPoints
 from nodes.replicas.reporter import Reporter
-from nodes.replicas.router import Router, initial_placement
+from nodes.replicas.router import Router
 from nodes.replicas.snapshot_transfer import SnapshotTransfer
 from nodes.replicas.splitter import Splitter
 from nodes.sql.schema import Fragment
@@ -306,6 +306,7 @@ class Group:
             self.fail(error)
 
     def on_durable(self, write_seq: int) -> None:
+        self.wake()
         self.log.on_durable(write_seq)
         self.check_leadership()
 
@@ -367,10 +368,14 @@ class Group:
         self._mark_dirty()
 
     @property
+    def lacks_first_store(self) -> bool:
+        """Returns whether the store from a split would fit this replica's log."""
+        return self.log.needs_snapshot and self.log.first_slot == CHILD_BASE_SLOT + 1
+
+    @property
     def is_new_child(self) -> bool:
         """Returns whether a split has made this replica, and it has had no store yet."""
-        is_at_base = self.log.needs_snapshot and self.log.first_slot == CHILD_BASE_SLOT + 1
-        return is_at_base and not self._damage and self.driver.placement.parent_of(self.group) > 0
+        return self.lacks_first_store and not self._damage and self.driver.placement.parent_of(self.group) > 0
 
     @property
     def expects_local_store(self) -> bool:
@@ -463,8 +468,8 @@ class Group:
         self.driver.dirty[self] = None
 
     def check_leadership(self) -> None:
-        """Stops serving if an event in the log has ended the served leadership."""
-        self._mark_dirty()
+        """Stops serving if an event in the log has ended the served leadership. The replica is awake."""
+        self.driver.dirty[self] = None
         if self.served_epoch and not (self.log.is_leader and self.log.epoch == self.served_epoch):
             self._stop_serving()
 
@@ -633,10 +638,10 @@ class Driver:
         self.rng = env.rng
         self.now = self.followers_apply_at = 0  # ticks; followers pause after a large entry
         self.env, self.journal, self.stores, self.network, self.log = env, journal, stores, network, log
-        initial_members = initial_placement(len(cluster_identity.incarnations), self.shards.initial, self.replicas)
+        self.placement = Placement(self, cluster_identity)
+        initial_members = {name: each.voters for name, each in self.placement.all_members().items()}
         self.coordinators = sum(name[0] == "c" for name in initial_members)
         self.router = Router(initial_members)
-        self.placement = Placement(self, initial_members, cluster_identity.incarnations)
         self.loader, self._timing = ReplicaLoader(self), timing or timing_for(self.constants.election_timeout_ms)
         self.quiescence = Quiescence(self, self._timing)
         self.timestamps = TimestampBatcher(node, boot)
@@ -655,17 +660,21 @@ class Driver:
         self._callbacks: list[Callable[[], None]] = []
         self._awaiting_sync: deque[_AwaitingSync] = deque()
         self._is_turn_due = False
+        self._early: deque[tuple[int, int, Any]] = deque(maxlen=MAX_EARLY_MESSAGES)
         self._load(records)
-        self.recovery_points = RecoveryPoints(self, initial_members)
-        self.compaction = Compaction(self, node_records, list(boundaries))
+        self._start_jobs(node_records, boundaries)
 
     def _load(self, records: dict[int, list[Any]]) -> None:
-        """Starts the replicas, the gateway, and the jobs that move replicas."""
-        self._early: deque[tuple[int, int, Any]] = deque(maxlen=MAX_EARLY_MESSAGES)
+        """Starts the replicas and the gateway."""
         self.catalog = Catalog()
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
+
+    def _start_jobs(self, node_records: Callable[[], list[bytes]], boundaries: Sequence[SegmentBoundary]) -> None:
+        """Starts the background jobs that need the replicas."""
+        self.recovery_points = RecoveryPoints(self, self.placement.initial_configs)
+        self.compaction = Compaction(self, node_records, list(boundaries))
         self.reporter = Reporter(self, self.placement, self.disk, self.gateway, self.boot)
         self.gossip = Gossip(self, self.placement)
         self.balancer = Balancer(self, self.placement)
@@ -941,7 +950,7 @@ class Driver:
             return
         group = self.groups.get(code)
         if group is None and (split_ts := self.placement.membership.deleted.get(code)):
-            tombstones.answer(self, ids.group_name(code), split_ts, sender, message)
+            deleted_shards.answer(self, ids.group_name(code), split_ts, sender, message)
             return
         if group is None or group.stopped:
             if type(message) not in LOG_MESSAGES:

@@ -19,6 +19,7 @@ from nodes.core.replicated_log import ReplicatedLog
 from nodes.core.snapshot_transfer import RateLimit
 from nodes.environment import Environment, JournalWriter, Network
 from nodes.recorders.activity import EventLog
+from nodes.replicas.rebalance import LeaderRebalancer
 from nodes.replicas.router import Router
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import ReplicaStopped
@@ -51,6 +52,7 @@ class Replica(Host, Protocol):
     machine: StateMachine
     configuration: Configuration
     load: LoadMeter
+    rebalancer: LeaderRebalancer
     stopped: str
     served_epoch: int
     applied_slot: int
@@ -69,6 +71,8 @@ class Replica(Host, Protocol):
     def delivered_slot(self) -> int: ...
     @property
     def stop_reason(self) -> str: ...
+    @property
+    def lacks_first_store(self) -> bool: ...
     @property
     def expects_local_store(self) -> bool: ...
     def begin_with(self, store: NewStore) -> None: ...

@@ -12,7 +12,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.membership import Move, next_step
+from nodes.core.membership import Members, Move, next_step
 from nodes.messages import SplitRequest
 from nodes.replicas.interfaces import LocalNode, Replica
 from nodes.replicas.placement import Placement
@@ -49,6 +49,9 @@ class Mover:
             return  # an earlier leader knew a newer membership
         if move is not None and move.is_retired != (members.split is not None):
             return  # it was planned before the split, and the children may still need these replicas
+        if move is not None and move.kind != SPLIT:
+            group.wake()
+            group.rebalancer.on_move()
         if move is not None and move.kind == SPLIT and not members.learners:
             group.send(group.node, group.group, SplitRequest())
             return
@@ -57,12 +60,20 @@ class Mover:
         goal = members.voters if move is None or move.kind == SPLIT else move.voters
         ready = [group.node, *[node for node in members.others(group.node) if group.log.is_caught_up(node)]]
         step = next_step(members, goal, ready, keeps_learners=group.group == SYSTEM_SHARD)
-        if step is not None and group.node in step.voters:
+        if step is not None and group.node in step.voters and not self._must_hand_over_first(members, step, goal):
             self._placement.reconfigure(group, replace(step, membership_slot=membership_slot))
         elif move is not None and step is not None:
-            self._hand_over(group, move, [node for node in goal if node in ready])
+            self._hand_over(group, move, [node for node in goal if node in ready and node in members.voters])
         elif move is not None and move.hands_over and members.voters == goal and goal[0] in ready[1:]:
             self._hand_over(group, move, [goal[0]])
+
+    def _must_hand_over_first(self, members: Members, step: Members, goal: tuple[int, ...]) -> bool:
+        """Returns whether the step would promote this leader's successor on the same host. That host would then have
+        two votes for as long as the handover waits for transactions."""
+        hosts = {node: self._placement.locality_of(node).host for node in step.voters}
+        neighbors = {node for node in hosts if hosts[node] == hosts[self._driver.node]}
+        is_promotion = not neighbors.issubset(members.voters)
+        return is_promotion and self._driver.node not in goal and not neighbors.issuperset(goal)
 
     def _hand_over(self, group: Replica, move: Move, successors: list[int]) -> None:
         """Tries the successors in turn, because one may fail to take over."""

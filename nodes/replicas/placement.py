@@ -18,7 +18,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
+from nodes.core.bootstrap import ClusterIdentity
 from nodes.core.engine import CHILD_BASE_SLOT, Store, StoreBlocked
+from nodes.core.locality import Locality
 from nodes.core.membership import (
     ChangeRefused,
     ClusterMembership,
@@ -49,17 +51,14 @@ LEFT = "this node has left the group"
 
 
 class Placement:
-    """`initial_voters` maps each group to its nodes at bootstrap."""
-
-    def __init__(
-        self, driver: LocalNode, initial_voters: dict[str, tuple[int, ...]], initial_nodes: Iterable[int]
-    ) -> None:
+    def __init__(self, driver: LocalNode, identity: ClusterIdentity) -> None:
         self.driver = driver
         self.removed_at: dict[int, int] = {}  # maps a group code to the slot at which this node left the group
         self._tombstones: dict[int, list[Any]] = {}  # what the logs of these groups have left behind
         self._dropping: set[int] = set()  # the groups whose stores are not deleted yet
-        self._initial_nodes = tuple(initial_nodes)
-        self.initial_configs = initial_configurations(initial_voters, self._initial_nodes)
+        self._initial_nodes = tuple(identity.incarnations)
+        self.initial_localities = identity.localities
+        self.initial_configs = initial_configurations(identity)
         self._configs = dict(self.initial_configs)
         self._announced: dict[str, tuple[int, int]] = {}  # the version of each group's last own announcement
         self._announcements: dict[
@@ -115,6 +114,10 @@ class Placement:
         """Returns all nodes of the cluster."""
         joined = [descriptor.node for descriptor in self.membership.joined]
         return tuple(node for node in (*self._initial_nodes, *joined) if node not in self.membership.removed)
+
+    def locality_of(self, node: int) -> Locality:
+        """Returns the last one that was recorded. Without any, the host is ""."""
+        return self.membership.localities.get(node) or self.initial_localities.get(node, Locality(""))
 
     def configuration_of(self, group: str, store: Store, records: Iterable[Any]) -> Configuration:
         """Returns the newest members in this node's store and journal."""

@@ -2,7 +2,7 @@
 
 A replica that was elected while the preferred leader was away hands back once that node has been reachable and
 almost caught up for a while. After a deliberate handover, by an operator or a node that is low on disk space, the
-leadership stays where it is until the preferred leader has been away.
+leadership stays where it is until the preferred leader has been away, or the balancer moves the group.
 
 The wait doubles after each return, so a preferred leader that keeps stalling gets the group less and less often.
 """
@@ -27,6 +27,10 @@ class LeaderRebalancer:
     def on_unreachable(self) -> None:
         """Notes that the preferred leader is silent or disconnected."""
         self._caught_up_ticks, self._is_due = 0, True
+
+    def on_move(self) -> None:
+        """Notes that the balancer is moving the group. It may have made this node lead only as a stand-in."""
+        self._is_due = True
 
     def is_idle(self, is_active: bool) -> bool:
         """Returns whether ticks change nothing while the preferred leader stays active, or stays away."""

@@ -17,7 +17,7 @@ from typing import Any, cast
 
 from msgspec.structs import replace
 
-from nodes.core.engine import CHILD_BASE_SLOT, ChildStore, Engine, StoreBlocked
+from nodes.core.engine import ChildStore, Engine, StoreBlocked
 from nodes.core.membership import ChangeRefused, Split
 from nodes.core.replicated_log import TICK_MS, NotLeader
 from nodes.core.txn.participant.draining import CLOSED, DRAINED, Drain
@@ -149,9 +149,7 @@ class Splitter:
 
     def _lacks_store(self, code: int) -> bool:
         child = self._group.driver.groups.get(code)
-        if child is None or child.stopped:
-            return False
-        return child.log.needs_snapshot and child.log.first_slot == CHILD_BASE_SLOT + 1
+        return child is not None and not child.stopped and child.lacks_first_store
 
     def wake(self) -> None:
         """Takes the next step in the next turn of the event loop, and not at the next tick."""

@@ -38,8 +38,8 @@ from nodes.constants import Constants
 from nodes.core.locality import Locality
 from txstore.protocol.credentials import FILES, NODE, Credential, load_credential
 from txstore.protocol.ids import MAX_NODE, node_name
+from txstore.protocol.placement import MAX_REPLICAS
 
-MAX_REPLICAS = 5
 MAX_SHARDS = 999
 NUMBERS = ("node", "shards", "replicas")
 VARIABLES = {

@@ -199,6 +199,7 @@ class Node:
             membership=lambda: self._peers.membership,
             address=self.config.advertise,
             contacts=tuple(self.config.joined),
+            locality=self.config.locality,
         )
 
     def _check_topology(self, identity: ClusterIdentity) -> None:

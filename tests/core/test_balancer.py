@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.balancer.orders import apply_order
-from nodes.core.balancer.planner import GIVE_UP_MS, advance
+from nodes.core.balancer.planner import GIVE_UP_MS, HAND_BACK_AFTER_MS, advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
 from nodes.core.locality import Locality
@@ -35,6 +35,7 @@ class Model:
         }
         self.membership, self.shards = ClusterMembership(), ShardMap(shards)
         self.without_store: set[tuple[str, int]] = set()
+        self.clock_ms = 0
         self._initial = (replicas, len(self.groups["s0"].voters))
 
     def add(self, *nodes: int, host: str = "", zone: str = "", spare: int = 1 << 50, down_ms: int = 0) -> None:
@@ -50,7 +51,9 @@ class Model:
         for name, group in self.groups.items():
             up = [n for n in group.voters if not self.nodes[n].down_ms and (name, n) not in self.without_store]
             self.change(name, stores=frozenset(up), leader=up[0])
-        return ClusterState(self.nodes, self.groups, self.membership, self.shards, *self._initial)
+        return ClusterState(
+            self.nodes, self.groups, self.membership, self.shards, *self._initial, clock_ms=self.clock_ms
+        )
 
     def order(self, order: Any) -> None:
         self.membership = apply_order(self.state, order).membership
@@ -317,3 +320,19 @@ def test_a_split_that_waits_does_not_hold_up_the_rebuilding_of_a_dead_node() -> 
     dead = min(set(model.nodes) - set(model.groups["s1"].voters))
     model.add(dead, down_ms=DEAD_MS)
     assert [move.source for move in model.plan()] == [0, dead]
+
+
+def test_bursts_of_load_do_not_move_a_leader_away_and_back() -> None:
+    model = Model()
+
+    def moves_under(load: int) -> list[tuple[str, int, int]]:
+        for name in ("s1", "s4"):
+            model.change(name, load=load)
+        return [(move.group, move.source, move.target) for move in model.settle()]
+
+    moves = [move for load in (9_000, 0) * 5 for move in moves_under(load)]
+    assert moves
+    assert not any((group, target, source) in moves for group, source, target in moves)
+    model.clock_ms += HAND_BACK_AFTER_MS
+    moves_under(0)
+    assert set(Counter(group.voters[0] for group in model.live()).values()) == {2}

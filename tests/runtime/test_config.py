@@ -91,7 +91,7 @@ def test_a_variable_that_is_missing_is_named(environment: dict[str, str], variab
         ("TXSTORE_NODE", "two", "node must be a number from 1 to 255, not 'two'"),
         ("TXSTORE_ADVERTISE", "here", "'here' is not host:port"),
         ("TXSTORE_SHARDS", "-1", "shards must be a number from 1 to 999, not '-1'"),
-        ("TXSTORE_REPLICAS", "6", "replicas must be a number from 1 to 5"),
+        ("TXSTORE_REPLICAS", "8", "replicas must be a number from 1 to 7"),
         ("TXSTORE_ENGINE", "paper", "engine must be"),
         ("TXSTORE_LISTEN", "7101", "'7101' is not host:port"),
         ("TXSTORE_NODES_AT", "n1:7101,,n3:7101", "'' is not host:port"),

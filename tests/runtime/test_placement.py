@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from nodes.constants import SYSTEM_SHARD
+from nodes.core.bootstrap import ClusterIdentity
 from nodes.core.membership import (
     ClusterMembership,
     Configuration,
@@ -22,6 +23,7 @@ from nodes.replicas.router import Router
 from txstore.protocol import ids
 
 N4 = NodeDescriptor(4, b"i4", "127.0.0.1", 7104)
+IDENTITY = ClusterIdentity(b"cluster", {1: b"i1", 2: b"i2", 3: b"i3"}, 1, 3)
 
 
 def test_a_node_named_in_the_log_stays_admitted_despite_an_older_chosen_membership() -> None:
@@ -35,7 +37,7 @@ def test_a_node_named_in_the_log_stays_admitted_despite_an_older_chosen_membersh
         node=2, now=0, awake_groups=list, router=Router(initial_voters), log=logging.getLogger("test"),
         groups={ids.group_code(SYSTEM_SHARD): group}, network=SimpleNamespace(on_membership=announced.append),
     )  # fmt: skip
-    placement = Placement(driver, initial_voters, initial_voters[SYSTEM_SHARD])  # type: ignore[arg-type]
+    placement = Placement(driver, IDENTITY)  # type: ignore[arg-type]
     placement.tick()
     assert announced[-1].joined == (N4,)
     placement.update_members(SYSTEM_SHARD, Configuration(26, initial_configuration(1, 2, 3).members))
@@ -62,7 +64,7 @@ def test_a_removed_replica_leaves_despite_unchosen_members_in_its_log(monkeypatc
         log=logging.getLogger("test"),
         groups={ids.group_code("s1"): group},
     )
-    placement = Placement(driver, initial_voters, initial_voters[SYSTEM_SHARD])  # type: ignore[arg-type]
+    placement = Placement(driver, IDENTITY)  # type: ignore[arg-type]
     left_at: list[int] = []
     monkeypatch.setattr(placement, "_leave", lambda group, slot: left_at.append(slot))
     removed = MembersAnnouncement(26, Members((1, 3), former=(2,)))

@@ -6,6 +6,7 @@ from itertools import product
 
 import pytest
 
+from nodes.core.locality import Locality
 from nodes.replicas.router import HINT_TICKS, Router, initial_placement
 
 SIZES = [(n, s, r) for n, s, r in product(range(1, 8), (1, 3, 6), (1, 3, 5)) if r <= n]
@@ -53,6 +54,21 @@ def test_preferred_leaders_are_spread_evenly(nodes: int, shards: int, replicas: 
     leaders = [groups[f"s{i}"][0] for i in range(1, shards + 1)]
     counts = [leaders.count(node) for node in range(1, nodes + 1)]
     assert max(counts) - min(counts) <= 1
+
+
+@pytest.mark.parametrize("hosts", ["aabbcc", "aaaabc", "abcabcabc", "aabbccdd", "aabcdefg"])
+def test_a_new_cluster_keeps_replicas_on_distinct_hosts_and_in_all_zones(hosts: str) -> None:
+    localities = {node: Locality(host, "xy"[host == hosts[-1]]) for node, host in enumerate(hosts, 1)}
+    groups = initial_placement(len(hosts), len(hosts), 3, localities)
+    for name, voters in groups.items():
+        assert len({hosts[node - 1] for node in voters}) == len(voters)
+        assert len(voters) == (min(5, len(set(hosts))) if name == "s0" else 3)
+        assert {localities[node].zone for node in voters} == {"x", "y"}
+    assert {voters[0] for voters in groups.values()} == set(localities)
+
+
+def test_on_one_machine_each_node_counts_as_a_host() -> None:
+    assert initial_placement(5, 6, 3, dict.fromkeys(range(1, 6), Locality("a"))) == initial_placement(5, 6, 3)
 
 
 def test_all_nodes_compute_the_same_placement() -> None:

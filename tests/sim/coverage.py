@@ -43,7 +43,7 @@ from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.one_shot import OneShotRequest
 from nodes.messages import GatewayStatusResponse, LogReset, decode_record
-from nodes.replicas import tombstones
+from nodes.replicas import deleted_shards
 from nodes.replicas.compaction import Compaction
 from nodes.replicas.disk_monitor import DiskMonitor
 from nodes.replicas.driver import Driver, Group
@@ -602,7 +602,7 @@ _before(Splitter, "_fail")(lambda self, reason: iter(["stores of a split not bui
 _before(Drain, "_end_pause")(lambda self: _if(self._callback, "pause of a drain in vain"))
 _before(Drain, "_abort_all")(lambda self: iter(["transactions aborted by a drain"]))
 _before(Placement, "_delete")(lambda self, code: iter(["retired shard deleted"]))
-_before(tombstones, "answer")(lambda *arguments: iter(["message for a deleted shard"]))
+_before(deleted_shards, "answer")(lambda *arguments: iter(["message for a deleted shard"]))
 
 
 @_after(Drain, "holds")

@@ -241,3 +241,41 @@ def test_after_a_restart_the_balancer_goes_on_without_news_of_a_moving_child() -
         for node in (3, 4):
             cluster.start(node)
         assert operator.settle().moves[0].state == placement.DONE
+
+
+def test_a_node_that_leads_only_as_a_stand_in_during_a_move_hands_back() -> None:
+    with with_spare_node() as (cluster, operator):
+        cluster.leader_of("s1").transfer_leadership(3)
+        operator.settle()
+        log = cluster.leader_of("s1").log
+        with patch.object(log, "is_caught_up", lambda node, real=log.is_caught_up: node != 2 and real(node)):
+            operator.order(MoveReplica("s1", 3, 4))
+            cluster.run_until(lambda: operator.driver.leader_of("s1") == 4)
+        cluster.run_until(lambda: operator.driver.leader_of("s1") == 2)
+
+
+def test_a_new_leader_of_s0_knows_the_host_of_a_node_that_is_down() -> None:
+    with with_spare_node() as (cluster, operator):
+        cluster.localities[5] = Locality("n4")
+        operator.add(5)
+        operator.configure(replicas=4)
+        operator.settle()
+        cluster.crash(4)
+        cluster.leader_of("s0").transfer_leadership(2)
+        cluster.run(3 * SECOND)
+        with pytest.raises(BadRequest, match="that host has a replica"):
+            operator.order(MoveReplica(next(name for name in ("s1", "s2") if 4 in operator.members(name).voters), 1, 5))
+
+
+def test_a_host_has_no_second_vote_while_a_leader_that_moves_within_it_waits_for_its_handover() -> None:
+    with operated() as (cluster, operator):
+        operator.configure(is_paused=True)
+        cluster.localities[4] = Locality("n2")
+        operator.add(4)
+        operator.settle()
+        with patch.object(cluster.leader_of("s1"), "hand_over"):
+            operator.order(MoveReplica("s1", 2, 4))
+            cluster.run(3 * SECOND)
+            assert operator.members("s1").learners == (4,)
+        operator.settle()
+        assert (operator.members("s1").all, cluster.leader_of("s1").node) == ((4, 3, 1), 4)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD
 from nodes.core.balancer.state import ClusterState, Constraints, GroupState, has_majority, names, size_text
+from nodes.core.locality import Locality
 from nodes.core.membership import ClusterMembership, Members, Move, remove_from_cluster
 from txstore.protocol.ids import node_name
 from txstore.protocol.placement import ADD_REPLICA, LEADER, MOVE, REMOVE_REPLICA, SPLIT, Obstacle
@@ -27,6 +28,7 @@ MIN_GAP = 1.25  # two nodes must differ by this multiple of what moves, so that 
 LOAD_GAP = 1.5  # the same for load, which is noisier
 MAX_SKEW = 20  # hashing makes a shard this many times larger than its sibling only if it has very few shard keys
 GIVE_UP_MS = 30_000  # a move waits this long for a node that is down
+HAND_BACK_AFTER_MS = 300_000  # otherwise, each burst of load could move a leader away and back
 ENDED_KEPT = 20
 
 
@@ -55,7 +57,7 @@ def advance(state: ClusterState) -> Members:
     state = replace(state, membership=_end_moves(state))
     expired = _expired_shards(state)
     remaining = {name: group for name, group in state.groups.items() if group.shard not in expired}
-    membership = replace(state.membership, deleted=state.membership.deleted | expired)
+    membership = replace(state.membership, deleted=state.membership.deleted | expired, localities=_localities(state))
     while (move := next_move(replace(state, groups=remaining, membership=membership))) is not None:
         membership = begin(membership, move, state.clock_ms)
     members = replace(state.groups[SYSTEM_SHARD].members, membership=membership)
@@ -93,6 +95,12 @@ def mark_dead(state: ClusterState) -> ClusterState:
     limits = {node: 0 if node in dead else after_ms for node in state.nodes}
     found = tuple([node for node, each in state.nodes.items() if after_ms and each.down_ms > limits[node]])
     return replace(state, membership=replace(state.membership, dead=found))
+
+
+def _localities(state: ClusterState) -> dict[int, Locality]:
+    """A later leader of `s0` must know where a node is, even if that node is down then."""
+    known = {node: each.locality for node, each in state.nodes.items() if each.locality.host}
+    return {node: each for node, each in known.items() if each != state.initial_localities.get(node)}
 
 
 def _end_moves(state: ClusterState) -> ClusterMembership:
@@ -312,11 +320,15 @@ class Planner:
 
     def _handovers(self, groups: list[GroupState], totals: Counter[int]) -> list[tuple[GroupState, int, int]]:
         """Returns each possible (group, source, target) whose totals differ by two or more, widest gap first."""
+        since_ms = self._state.clock_ms - HAND_BACK_AFTER_MS
+        recent = [each for each in self._state.membership.ended_moves if each.ended_ms > since_ms]
+        given_up = {(each.group, each.source) for each in recent if each.kind == LEADER}
         found = [
             (group, group.voters[0], node)
             for group in groups
             for node in group.voters[1:]
             if totals[group.voters[0]] - totals[node] > 1 and node in self._constraints.usable
+            if (group.name, node) not in given_up
         ]
         return sorted(found, key=lambda each: totals[each[2]] - totals[each[1]])
 

@@ -21,7 +21,7 @@ DISK_MARGIN = 1.25  # a store grows while it is copied
 
 
 class NodeState(msgspec.Struct, frozen=True):
-    """`down_ms` is 0 for a node that is up. The host is "" until the node has reported."""
+    """`down_ms` is 0 for a node that is up. The host is "" if the node has never reported."""
 
     locality: Locality
     spare_bytes: int = 0
@@ -64,7 +64,7 @@ class GroupState(msgspec.Struct, frozen=True):
 
 
 class ClusterState(msgspec.Struct, frozen=True):
-    """The cluster `is_steady` if no node has come or gone for a while. `clock_ms` is only for the records."""
+    """The cluster `is_steady` if no node has come or gone for a while."""
 
     nodes: dict[int, NodeState]
     groups: dict[str, GroupState]
@@ -74,6 +74,7 @@ class ClusterState(msgspec.Struct, frozen=True):
     initial_system_voters: int
     is_steady: bool = True
     clock_ms: int = 0
+    initial_localities: dict[int, Locality] = {}
 
 
 def has_majority(voters: tuple[int, ...], available: Iterable[int]) -> bool:

@@ -238,6 +238,8 @@ class ShardReads:
 
     def _routed(self, check: ConstraintCheck) -> ConstraintCheck:
         """A shard may have split since the check was deferred."""
+        if check.context.shards == self.statements.shards:
+            return check
         context = msgspec.structs.replace(check.context, shards=self.statements.shards)
         return msgspec.structs.replace(check, context=context)
 

@@ -273,7 +273,10 @@ class SimCluster:
         )
         self.constants = constants or drawn
         self.timing = draw_timing(self.rng, often_small=profile == "turnover")
-        self.cluster_identity = ClusterIdentity(CLUSTER_ID, {n: b"i%d" % n for n in initial}, shards, len(NODES))
+        places = {n: self.localities.get(n, Locality(f"n{n}")) for n in initial}
+        self.cluster_identity = ClusterIdentity(
+            CLUSTER_ID, {n: b"i%d" % n for n in initial}, shards, len(NODES), places
+        )
         self.trace = hashlib.blake2b(digest_size=16)
         self.recorder: Recorder | None = None
         self.decommissioned: set[int] = set()

@@ -24,6 +24,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 import msgspec
 
 from nodes.constants import Constants
+from txstore.protocol.placement import MAX_REPLICAS
 from txstore.server.config import environment as secret_files
 from txstore.server.config import tls
 from txstore.server.config.data_dir import (
@@ -41,7 +42,7 @@ from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, ProgramState
 
 ENGINES = ("sqlite",)
-MAX_REPLICAS, MAX_SHARDS, MAX_PORT = 5, 999, 65_535
+MAX_SHARDS, MAX_PORT = 999, 65_535
 FIRST_NODE_PORT = 7101
 METRICS_PORT_OFFSET = 2000
 # After an `up` is killed, the kernel needs a moment to release its ports.

@@ -155,10 +155,6 @@ class Spiller:
             if count == job.target_count and (job.callback is not None or is_cheap):
                 self._advance(txn, job)
 
-    @property
-    def is_idle(self) -> bool:
-        return not self._jobs
-
     def tick(self) -> None:
         """Undoes one spill of each transaction that has ended. Measured with three nodes on two cores: at full speed, a
         rollback takes half the time, but the p99 of other users' writes is 800 ms instead of 80."""

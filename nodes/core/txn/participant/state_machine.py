@@ -81,7 +81,7 @@ class ShardLeadership:
         participant, sequences = self.participant, self.sequences
         if self.drain.is_requested:
             return False
-        if participant.active or participant.locks.reservations or not participant.spiller.is_idle:
+        if participant.active or participant.locks.reservations or participant.spiller.txns:
             return False
         return not (self.snapshots.waiting or self.acknowledged or sequences.reservations or sequences.waiting())
 

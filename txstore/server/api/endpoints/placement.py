@@ -64,7 +64,7 @@ class Move(Struct):
 
 
 class Obstacle(Struct):
-    """What the balancer cannot do for a group, and why."""
+    """An obstacle says what the balancer cannot do for a group, and why."""
 
     group: str
     message: str
