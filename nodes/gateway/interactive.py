@@ -148,6 +148,9 @@ class InteractiveTxn:
         self._access.returns_effects = message.op == RUN
         if message.op == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
+            self.session.abort_if_split(self._host.shards.retired)
+            if self.is_done:
+                return
             self._registry.gateway.admit(Request(message.statements, message.timeout_ms))
             self.record.add_statements(message.statements)
             self.last = [Statement(each.sql[:STATEMENT_CHARACTERS]) for each in message.statements[:STATEMENTS_KEPT]]
@@ -216,6 +219,7 @@ class InteractiveTxn:
 
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """After a failure, only a rollback can follow, so the statements have changed nothing."""
+        self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         self._access.snapshot = None
         statistics = self._registry.gateway.statistics
         bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6

@@ -18,6 +18,7 @@ from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, begin, call, forget_splits, ids_on, rows, start, stored
 from tests.sim.workloads.operations import as_received
+from txstore.errors import TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, TxnRequest
 from txstore.protocol.requests import COMMITTED, EXPIRED, Reply, Request, Statement
@@ -257,3 +258,23 @@ def test_a_request_that_reaches_a_child_before_its_replica_is_repeated_at_once(v
         cluster.run_until(lambda: cluster.leader_of("s3"))
         cluster.run(200 * MS)
         assert [isinstance(each, Exception) for each in responses] == [False]
+
+
+@pytest.mark.parametrize(
+    ("write", "is_outdated"),
+    [("UPDATE t SET n = 0", False), ("UPDATE t SET n = 0", True), ("ALTER TABLE t ADD m INT", False)],
+)
+def test_a_transaction_whose_writes_were_lost_before_a_split_reads_no_child(write: str, is_outdated: bool) -> None:
+    with lockstep(*TABLE) as cluster:
+        client = Client(cluster, 1)
+        id = begin(client, write)
+        cluster.crash(2)
+        cluster.start(2)
+        cluster.split("s1")
+        if is_outdated:  # the snapshot read of READ COMMITTED then learns of the split
+            forget_splits(client)
+        request = TxnRequest(0, id, RUN, 0, [Statement(TOTAL, is_read_committed=is_outdated)])
+        client._run(partial(client.driver.gateway.interactive.handle, request))
+        assert isinstance(client.response, TransactionAborted), client.response
+        assert client.response.info.retryable
+        assert rows(client, TOTAL) == [[ROWS, SUM]]

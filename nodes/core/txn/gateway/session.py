@@ -38,6 +38,7 @@ from nodes.core.txn.messages import (
 )
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
+from txstore.protocol import ids
 
 OPEN, RUNNING, DONE = range(3)
 
@@ -173,6 +174,14 @@ class TxnSession:
             self._abort(Refused(self.txn, message.shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
         else:
             progress.sent_to = 0
+
+    def abort_if_split(self, retired: tuple[int, ...]) -> None:
+        """A shard splits only without transactions. So it had lost this one's writes and locks, and its children would
+        answer without them. Does nothing while a step runs."""
+        for shard in self.shards:
+            if self.state == OPEN and ids.group_code(shard) in retired:
+                reason = f"its state at {shard} was lost, and that shard has split"
+                self._abort(Refused(self.txn, shard, ENDED, error=ErrorInfo("aborted", reason, "40001")))
 
     def on_deadlock(self, message: Deadlock) -> None:
         """Makes the running step fail with RESTART, or aborts."""
