@@ -12,7 +12,7 @@ fault therefore appears at once, and ends only when the checks have confirmed th
 `overall.py` gathers the facts.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
@@ -107,7 +107,7 @@ class CheckHealth:
 @dataclass(frozen=True)
 class HealthVerdict:
     """Holds the overall state, its start and its reasons, worst first. `is_serving` means that the store answers and
-    every group has a leader."""
+    every group has a leader, except retired shards, which take no transactions anyway."""
 
     state: str
     since: datetime
@@ -117,7 +117,11 @@ class HealthVerdict:
 
 
 def diagnose(
-    records: Sequence[CheckRecord], live: Mapping[str, Sequence[LiveSample]], outage: LiveSample | None, now: datetime
+    records: Sequence[CheckRecord],
+    live: Mapping[str, Sequence[LiveSample]],
+    outage: LiveSample | None,
+    now: datetime,
+    retired: Collection[str] = (),
 ) -> HealthVerdict:
     """`live` has the current samples of the worker, beat, and the checks that need only a status. `outage` is set
     while the store does not answer."""
@@ -139,7 +143,7 @@ def diagnose(
         reasons.append(_live_finding("node_answers", outage, now))
     reasons.sort(key=lambda each: (-SEVERITY[each.state], each.since))
     changes = [each.since for check in checks.values() for each in check.findings if check.is_enabled]
-    leaders = live[LEADER]
+    leaders = [each for each in live[LEADER] if each.sample.subject not in retired]
     return HealthVerdict(
         state=reasons[0].state if reasons else OK,
         since=reasons[0].since if reasons else max(changes),

@@ -80,7 +80,8 @@ def is_ready(found: HealthVerdict, poll: rules.StatusPoll) -> bool:
         _served_at = time.monotonic()
     elif settings.HOST_NODE and poll.status and time.monotonic() < _served_at + ELECTION_GRACE_S:
         up = {each["node"] for each in poll.status["nodes"] if each["up"]}
-        return all(2 * len(up.intersection(each["members"])) > len(each["members"]) for each in poll.status["groups"])
+        groups = [each["members"] for each in poll.status["groups"] if not each.get("retired")]
+        return all(2 * len(up.intersection(voters)) > len(voters) for voters in groups)
     return found.is_serving
 
 
@@ -109,7 +110,8 @@ def _diagnose(
     live = {each.check: list(_live_samples(each, poll)) for each in records if each.check in LIVE_CHECKS}
     live[rules.WATCHDOG] = list(_heartbeat_samples(subject_states.get(rules.WATCHDOG, {}), now))
     outage = LiveSample(CheckSample(rules.CLUSTER, FAIL, poll.error), poll.silent_s) if poll.status is None else None
-    return diagnose(records, live, outage, now)
+    retired = {each["group"] for each in poll.status["groups"] if each.get("retired")} if poll.status else set()
+    return diagnose(records, live, outage, now, retired)
 
 
 def _last_results() -> dict[str, CheckResult]:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from monitoring.invariants import expectation
 from txstore.client import Cluster
-from txstore.errors import BadRequest, SnapshotTooOld, TooLarge
+from txstore.errors import BadRequest, NotFound, SnapshotTooOld, TooLarge
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.json_values import result_to_json
 from txstore.protocol.requests import CommitsPage, Request, Statement
@@ -68,7 +68,10 @@ class SnapshotReader:
         queue = deque((group["group"], "") for group in self._cluster.status()["groups"])
         while queue:
             commit_group, after = queue.popleft()
-            page = self._cluster.commits(commit_group, first_ts, last_ts, after)
+            try:
+                page = self._cluster.commits(commit_group, first_ts, last_ts, after)
+            except NotFound:  # a retired shard was deleted meanwhile
+                continue
             yield page
             if page.next:
                 queue.append((commit_group, page.next))

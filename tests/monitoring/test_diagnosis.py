@@ -46,6 +46,7 @@ def evaluate(
     uptime_s: float = HOUR_S,
     working_s: float = HOUR_S,
     silent_s: float | None = None,
+    retired: tuple[str, ...] = (),
 ) -> HealthVerdict:
     """`worker_s` and `beat_s` are the ages of their heartbeats, and both have run for `working_s`. The store has
     been silent for `silent_s`."""
@@ -58,11 +59,12 @@ def evaluate(
         WATCHDOG: programs,
     }
     silence = LiveSample(CheckSample(CLUSTER, FAIL, "no node answers"), silent_s) if silent_s is not None else None
-    return diagnose(list((HEALTHY | records).values()), live, silence, NOW)
+    return diagnose(list((HEALTHY | records).values()), live, silence, NOW, retired)
 
 
 CASES: dict[str, tuple[HealthVerdict, str, bool, list[tuple[str, str]]]] = {
     "all is well": (evaluate({}), OK, True, []),
+    "a retired shard has no leader": (evaluate({}, leader=FAIL, retired=("s1",)), FAIL, True, [GROUP]),
     "a node is down": (evaluate({}, node=FAIL), FAIL, True, [NODE]),
     "a node is down, and so its disk is unknown": (
         evaluate({"disk_space": record("disk_space", "n2", UNKNOWN)}, node=FAIL),

@@ -7,7 +7,8 @@ from monitoring.health import overall
 
 
 def is_ready(up: set[int], is_serving: bool = False) -> bool:
-    status = {"nodes": [{"node": node, "up": node in up} for node in (1, 2, 3)], "groups": [{"members": [1, 2, 3]}]}
+    groups = [{"members": [1, 2, 3]}, {"members": [3], "retired": True}]
+    status = {"nodes": [{"node": node, "up": node in up} for node in (1, 2, 3)], "groups": groups}
     return overall.is_ready(SimpleNamespace(is_serving=is_serving), StatusPoll(status))
 
 
