@@ -28,7 +28,8 @@ PageCallback = Callable[[TxnSummaryPage | StoreError], None]
 
 WAIT_S = 0.75  # well below PROBE_INTERVAL_S, after which a client turns to another node
 TRANSITION_S, ASK_AGAIN_S = 0.6, 0.15  # a status waits this long for a group in transition, to avoid a false alarm
-NOTABLE_TICKS = 20  # fetches one trace a second, because each makes every node scan its ring buffer
+# Fetching a trace makes every node scan its ring buffer. So the whole cluster fetches at most one in this many ticks.
+NOTABLE_TICKS = 7
 PROBE = 0  # no fan-out has this number; the answer ends a node's silence before the next fan-out would leave it out
 STATUS_WAIT_MS, CATALOG_TICKS = 1_000, 40
 RESPONSES = (
@@ -78,7 +79,7 @@ class FanOut:
         self._pending: dict[int, tuple[Responses, Callable[[Responses], None], int, list[int]]] = {}
         self._workload = WorkloadReport()
         self._request_count = 0
-        self._ticks = 0
+        self._ticks_until_fetch = 0
         self._began_at = self._time()
         self._connected_at: dict[int, float] = {}
         self._last_contact: dict[int, float] = {}
@@ -286,15 +287,16 @@ class FanOut:
 
     def tick(self) -> None:
         """Periodically fetches the steps of a slow or aborted attempt, before the ring buffers overwrite them."""
-        self._ticks += 1
+        self._ticks_until_fetch -= 1
         driver = self._driver()
-        record = driver.trace.take_notable() if driver and self._ticks % NOTABLE_TICKS == 0 else None
+        record = driver.trace.take_notable() if driver and self._ticks_until_fetch <= 0 else None
         if driver is None or record is None:
             return
 
         def keep(responses: Responses) -> None:
             record.remote_steps = [step for step in transactions.merged_steps(responses) if step.group][:STEPS_KEPT]
 
+        self._ticks_until_fetch = NOTABLE_TICKS * len(self._host.addresses)
         txn = record.txn
         local = _trace(driver, messages.NodeTraceRequest(0, txn))
         self._broadcast(lambda request_id: messages.NodeTraceRequest(request_id, txn), local, keep)

@@ -310,7 +310,7 @@ def test_a_trace_is_gathered_from_all_nodes_with_its_status(host: FakeHost) -> N
     assert (trace.status.state, trace.transaction) == ("committed", TXN)
 
 
-def test_once_a_second_the_steps_of_a_notable_attempt_are_fetched_and_kept_with_it(host: FakeHost) -> None:
+def test_the_steps_of_a_notable_attempt_are_fetched_and_kept_with_it(host: FakeHost) -> None:
     txn = ids.from_text(TXN.id)
     records = [AttemptRecord(txn, 1, ["s1"], 5), AttemptRecord(txn, 1, ["s1"], 6)]
     host.notable += records
@@ -326,6 +326,15 @@ def test_once_a_second_the_steps_of_a_notable_attempt_are_fetched_and_kept_with_
     host.fan_out.receive(3, NodeTraceResponse(requests[1][1].request_id, None, [remote], 22))
     assert (records[0].remote_steps, records[1].remote_steps) == ([remote], [])
     assert host.notable == records[1:]
+
+
+@pytest.mark.parametrize("nodes", [3, 30])
+def test_a_larger_cluster_fetches_no_more_traces(host: FakeHost, nodes: int) -> None:
+    host.addresses = dict.fromkeys(range(1, nodes + 1), ("", 0))
+    host.notable += [AttemptRecord(ids.from_text(TXN.id), 1, ["s1"], 5)] * 100
+    for _ in range(60 * NOTABLE_TICKS):
+        host.fan_out.tick()
+    assert nodes * (100 - len(host.notable)) == 60
 
 
 def test_a_key_has_a_status_and_no_trace(host: FakeHost, monkeypatch: pytest.MonkeyPatch) -> None:
