@@ -258,13 +258,13 @@ def test_a_new_leader_of_s0_knows_the_host_of_a_node_that_is_down() -> None:
     with with_spare_node() as (cluster, operator):
         cluster.localities[5] = Locality("n4")
         operator.add(5)
-        operator.configure(replicas=4)
+        operator.order(MoveReplica("s1", 3, 4))
         operator.settle()
         cluster.crash(4)
         cluster.leader_of("s0").transfer_leadership(2)
         cluster.run(3 * SECOND)
         with pytest.raises(BadRequest, match="that host has a replica"):
-            operator.order(MoveReplica(next(name for name in ("s1", "s2") if 4 in operator.members(name).voters), 1, 5))
+            operator.order(MoveReplica("s1", 1, 5))
 
 
 def test_a_host_has_no_second_vote_while_a_leader_that_moves_within_it_waits_for_its_handover() -> None:
