@@ -326,8 +326,8 @@ def test_bursts_of_load_do_not_move_a_leader_away_and_back() -> None:
     model = Model()
 
     def moves_under(load: int) -> list[tuple[str, int, int]]:
-        for name in ("s1", "s4"):
-            model.change(name, load=load)
+        for group in model.live():
+            model.change(group.name, load=load if group.voters[0] == 2 else 0)
         return [(move.group, move.source, move.target) for move in model.settle()]
 
     moves = [move for load in (9_000, 0) * 5 for move in moves_under(load)]

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from nodes.core.locality import Locality
 from nodes.core.bootstrap import (
     RESEND_TICKS,
     Announce,
@@ -22,6 +23,8 @@ from nodes.core.bootstrap import (
 from nodes.core.membership import ClusterMembership, NodeDescriptor
 
 NODES = (1, 2, 3)
+LOCALITIES = {node: Locality(f"host{node}") for node in NODES}
+IDENTITY = ClusterIdentity(b"cluster", {1: b"i1", 2: b"i2", 3: b"i3"}, 3, 3, LOCALITIES)
 
 
 def new_identity(incarnations: dict[int, bytes]) -> ClusterIdentity:
@@ -77,6 +80,7 @@ class Cluster:
             lambda record, callback: self.unsaved.append((node, record, callback)),
             self.completed[node].append,
             lambda reason: self.refused.append((node, reason)),
+            locality=LOCALITIES[node],
         )
 
     def replace_disk(self, node: int) -> None:
@@ -137,8 +141,7 @@ def bootstrapped() -> Cluster:
 
 def test_all_initial_nodes_bootstrap_once_with_the_same_cluster_identity() -> None:
     cluster = bootstrapped()
-    cluster_identity = new_identity({1: b"i1", 2: b"i2", 3: b"i3"})
-    assert cluster.completed == {node: [cluster_identity] for node in NODES}
+    assert cluster.completed == {node: [IDENTITY] for node in NODES}
     assert cluster.refused == []
 
 
@@ -197,9 +200,7 @@ def test_a_restart_at_any_step_changes_nothing(node: int, step: int) -> None:
             if count == step:
                 cluster.restart(node)
     assert cluster.is_done
-    assert [disk.cluster_identity for disk in cluster.disks.values()] == 3 * [
-        new_identity({1: b"i1", 2: b"i2", 3: b"i3"})
-    ]
+    assert [disk.cluster_identity for disk in cluster.disks.values()] == 3 * [IDENTITY]
 
 
 @pytest.mark.fuzz
@@ -275,7 +276,6 @@ def test_a_rejected_node_learns_the_reason() -> None:
 
 
 N4 = NodeDescriptor(4, b"i4", "n4", 7104)
-IDENTITY = ClusterIdentity(b"cluster", {1: b"i1", 2: b"i2", 3: b"i3"}, 3, 3)
 
 
 def bootstrapped_node(me: int, membership: list[ClusterMembership], sent: list[Any]) -> Bootstrapper:

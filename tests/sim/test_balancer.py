@@ -263,8 +263,9 @@ def test_a_new_leader_of_s0_knows_the_host_of_a_node_that_is_down() -> None:
         cluster.crash(4)
         cluster.leader_of("s0").transfer_leadership(2)
         cluster.run(3 * SECOND)
-        with pytest.raises(BadRequest, match="that host has a replica"):
+        with pytest.raises(BadRequest) as refusal:
             operator.order(MoveReplica("s1", 1, 5))
+        assert "that host has a replica" in str(refusal.value)
 
 
 def test_a_host_has_no_second_vote_while_a_leader_that_moves_within_it_waits_for_its_handover() -> None:

@@ -20,7 +20,7 @@ import psutil
 import pytest
 
 from nodes.postgres.connection import MAX_BACKEND_BYTES, PostgresConnection
-from nodes.postgres.server import PostgresServer, installation
+from nodes.postgres.server import PostgresServer, PostgresStartError, installation
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.logs import log_errors
@@ -249,6 +249,15 @@ def test_an_installed_one_is_preferred_if_it_has_the_right_version_and_its_user_
         monkeypatch.setenv("PATH", str(program.parent))
         monkeypatch.delenv("TXSTORE_POSTGRES", raising=False)
         assert (installation() == program.parent) == is_used
+
+
+def test_an_error_of_the_supervisor_stops_the_server_and_does_not_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    server, (shutdown, other_end) = PostgresServer(), os.pipe()
+    monkeypatch.delattr(os, "pidfd_open")
+    with open(shutdown), open(other_end, "w"), pytest.raises(AttributeError):
+        server.supervise(shutdown)
+    with pytest.raises(PostgresStartError, match="use the Python of your distribution"):
+        PostgresServer()
 
 
 def test_its_programs_can_be_stopped_at_once_in_a_background_job() -> None:
