@@ -261,7 +261,10 @@ class InteractiveTxn:
         if self._is_failed:
             reason = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
-        elif self._ddl is not None:
+        self.session.abort_if_split(self._host.shards.retired)
+        if self.is_done:
+            return
+        if self._ddl is not None:
             self._task = Task(
                 self._check_with_ddl(self._ddl, conditions, deadline), partial(self._on_checked, deadline)
             )

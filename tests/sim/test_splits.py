@@ -278,3 +278,13 @@ def test_a_transaction_whose_writes_were_lost_before_a_split_reads_no_child(writ
         assert isinstance(client.response, TransactionAborted), client.response
         assert client.response.info.retryable
         assert rows(client, TOTAL) == [[ROWS, SUM]]
+
+
+def test_a_commit_checks_no_condition_at_the_children_of_a_shard_that_lost_its_schema_change() -> None:
+    with lockstep(*TABLE) as cluster:
+        client = Client(cluster, 1)
+        id = begin(client, "ALTER TABLE t ADD m INT")
+        cluster.crash(2)
+        cluster.start(2)
+        cluster.split("s1")
+        assert isinstance(call(client, id, COMMIT, TOTAL), TransactionAborted)
