@@ -82,8 +82,8 @@ class Gateway(Services):
         self._in_flight: Counter[int] = Counter()  # the number of `requests` by user
         self._request_count = 0
         self.attempts = attempts = AttemptRegistry(host, catalog, self._deadlines)
-        self.rpc = RpcClient(host, catalog, self._next_request_id)
         self.reads = ReadRouter(host, self._next_request_id, lambda: attempts.newest_ts, attempts.observe)
+        self.rpc = RpcClient(host, catalog, self._next_request_id, self.reads)
         self.statements = StatementProcessor(host, catalog, self.rpc, self.reads, attempts, self._deadlines)
         self.statistics = self.statements.statistics
         self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)

@@ -70,7 +70,7 @@ def test_any_node_refuses_requests_in_the_transaction_of_another_user(op: int) -
 def test_a_fence_by_another_user_is_refused_locally() -> None:
     host: Any = RemoteHost()
     responses: list[Any] = []
-    RpcClient(host, None, lambda: 1).txn_status(ids.to_text(TXN), True, 1_000, responses.append, user=MALLORY)
+    RpcClient(host, None, lambda: 1, None).txn_status(ids.to_text(TXN), True, 1_000, responses.append, user=MALLORY)
     assert isinstance(responses[0], Forbidden)
 
 

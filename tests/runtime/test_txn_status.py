@@ -51,7 +51,7 @@ class LookupHarness:
     def __init__(self, fence: bool = False, timeout_ms: int = 10_000) -> None:
         self.host = FakeHost()
         numbers = iter(range(1, 100))
-        self.rpc = RpcClient(self.host, None, lambda: next(numbers))  # type: ignore[arg-type]
+        self.rpc = RpcClient(self.host, None, lambda: next(numbers), None)  # type: ignore[arg-type]
         self.responses: list[TxnStatus | StoreError] = []
         self.rpc.txn_status(TEXT, fence, timeout_ms, self.responses.append)
 

@@ -17,7 +17,7 @@ from tests.sim.env.cluster import SimCluster
 from tests.sim.env.stores import SimStores
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, LockstepCluster, lockstep
-from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, rows
+from tests.sim.splitting import ROWS, SUM, TABLE, TOTAL, forget_splits, ids_on, rows
 from tests.sim.survivors import DiskCopy, started_alone
 from txstore.protocol import ids
 from txstore.protocol.placement import ChangeSettings
@@ -90,7 +90,17 @@ def test_splits_after_the_point_are_undone(history: History) -> None:
         history.write()
         history.cluster.split(shard)
     history.write()
-    history.check(1, UNSPLIT, [COMMITTED, ABORTED])
+    history.check(1, UNSPLIT, [COMMITTED, ABORTED, ABORTED, ABORTED])
+
+
+def test_a_node_that_has_missed_a_split_does_not_take_it_for_undone() -> None:
+    with lockstep(*TABLE) as cluster:
+        cluster.split("s1")
+        client = Client(cluster, 1)
+        client.rounds(f"UPDATE t SET n = 0 WHERE id = {ids_on(3)[0]}")
+        forget_splits(client)
+        client._count(partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 10_000))
+        assert client.response.state == COMMITTED
 
 
 @pytest.mark.long

@@ -35,8 +35,9 @@ from nodes.core.txn.messages import (
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.ownership import SYSTEM_USER, key_of, ownership_error
-from nodes.gateway.base.tasks import deadline_after
+from nodes.gateway.base.tasks import Task, deadline_after
 from nodes.gateway.dispatch.idempotency import status_of_key
+from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.messages import (
     AdminRequest,
     AdminResponse,
@@ -387,9 +388,10 @@ class GatewayStatusRpc(Rpc):
 class RpcClient:
     """Repeats each open request until it is answered or times out. `next_id` returns a fresh request id."""
 
-    def __init__(self, host: GatewayHost, catalog: Catalog, next_id: Callable[[], int]) -> None:
+    def __init__(self, host: GatewayHost, catalog: Catalog, next_id: Callable[[], int], reads: ReadRouter) -> None:
         self._host = host
         self._catalog = catalog
+        self._reads = reads
         self._next_request_id = next_id
         self._open: dict[int, Rpc] = {}
 
@@ -449,7 +451,18 @@ class RpcClient:
             else:
                 callback(status)
 
-        self._start(TxnStatusRpc, (txn, fence), deadline, on_status)
+        def on_shard(found: int | StoreError) -> None:
+            if isinstance(found, NotFound):  # an id names a child only after the split, so a recovery has undone that
+                callback(TxnStatus(ids.to_text(txn), ABORTED, DID_NOT_HAPPEN, 0, f"{group} was lost in a recovery"))
+            else:
+                self._start(TxnStatusRpc, (txn, fence), deadline, on_status)
+
+        group = ids.commit_group_of(txn)
+        code = ids.group_code(group)
+        if group[0] == "s" and self._host.shards.nearest_known(code) != code:
+            Task(self._reads.find_shard(group, deadline), on_shard)
+        else:
+            on_shard(code)
 
     def _query_gateway(self, txn: bytes, fenced: bool, ticks: int, callback: RpcCallback) -> None:
         self._start(GatewayStatusRpc, (txn, fenced), self._host.now + ticks, callback)
