@@ -261,6 +261,7 @@ class InteractiveTxn:
         if self._is_failed:
             reason = "a statement of the transaction failed, so it was rolled back"
             self._roll_back(TransactionAborted(reason, sqlstate="25P02"), ROLLED_BACK)
+            return
         self.session.abort_if_split(self._host.shards.retired)
         if self.is_done:
             return
