@@ -170,7 +170,7 @@ def _tile(name: str, value: str, message: str, kind: str) -> dict[str, str]:
 
 
 def _node(node: dict[str, Any], status: dict[str, Any], now_ms: int) -> dict[str, Any]:
-    leads = [group["group"] for group in status["groups"] if group["leader"] == node["node"]]
+    leads = [each["group"] for each in status["groups"] if each["leader"] == node["node"] and not each.get("retired")]
     free_bytes = node.get("free_bytes")
     return {
         **node,

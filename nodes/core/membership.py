@@ -258,8 +258,8 @@ def _apply_add(members: Members, command: MembershipCommand, cluster_nodes: set[
     if command.node in cluster_nodes:
         raise BadRequest(f"there is a node {name}; give the new one a number of its own, and replace {name} by it")
     if descriptor is None:
-        message = f"{name} has not asked to join: start it, with this cluster's initial nodes as [nodes] in its"
-        raise NotFound(f"{message} configuration, and wait until it reaches one of them")
+        message = f"{name} has not asked to join: start it with `txstore node` or `txstore join`"
+        raise NotFound(f"{message}, and wait until it reaches a node of this cluster")
     updated = replace(membership, joined=(*membership.joined, descriptor))
     return replace(with_learner(members, command.node), membership=updated)
 
@@ -279,5 +279,5 @@ def _apply_remove(
     has_replicas = command.action == REMOVE or successor in members.voters  # a voter cannot take a second replica
     if has_replicas and (not staying or (len(staying) < replicas and not command.allow_fewer)):
         message = f"without {node_name(node)} there are {len(staying)} nodes for {replicas} replicas of each group"
-        raise BadRequest(f"{message}: add a node and replace {node_name(node)} by it, or ask for fewer replicas")
+        raise BadRequest(f"{message}: add a node, or ask for fewer replicas with `cluster balancer --replicas`")
     return replace(members, membership=replace(membership, leaving=membership.leaving | {node: successor}))

@@ -56,7 +56,7 @@ def _check_removal(before: Constraints, after: Constraints, command: MembershipC
     former_hosts = before.host_count([node for node in before.staying if node != command.successor])
     if hosts < min(after.replicas, former_hosts) and not command.allow_fewer:
         message = f"without {name} there are {hosts} hosts for {after.replicas} replicas of each group"
-        raise _refusal(f"{message}: add a node on another host, or ask for fewer replicas")
+        raise _refusal(f"{message}: add a host, or ask for fewer replicas with `cluster balancer --replicas`")
     for group in after.state.groups.values():
         if command.node in group.voters and command.node in group.stores:
             staying = [node for node in group.voters if node in after.staying]
