@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from nodes.core.locality import Locality
 from nodes.core.bootstrap import (
     RESEND_TICKS,
     Announce,
@@ -20,6 +19,7 @@ from nodes.core.bootstrap import (
     Incarnation,
     UnknownMember,
 )
+from nodes.core.locality import Locality
 from nodes.core.membership import ClusterMembership, NodeDescriptor
 
 NODES = (1, 2, 3)
