@@ -9,7 +9,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from nodes.core.membership import ChangeRefused, Members, ReplicaAdded, promoted, with_learner, without
+from nodes.core.membership import (
+    ChangeRefused,
+    Members,
+    ReplicaAdded,
+    initial_configuration,
+    promoted,
+    with_learner,
+    without,
+)
+from nodes.core.raft.replica import RaftReplica
 from nodes.core.replicated_log import LogPosition, NotLeader, ReplicatedLog
 from tests.contract.log_cluster import LogCluster
 from tests.contract.random_schedule import SMALL, RandomSchedule, Timing
@@ -25,6 +34,7 @@ class ChangingMembers(RandomSchedule):
             core, initial_nodes, seed, timing, preferred=self.rng.choice((None, 1)), spares=spares
         )
         self.absent = set(spares)
+        self.keeps_learners = core is RaftReplica and seed % 3 == 1  # only `s0` does that
         self.left_at = dict.fromkeys(self.cluster.nodes, 0)  # the slot at which each node left
         self.joined = dict.fromkeys(self.cluster.nodes, 0)
         self.announcements: list[tuple[int, ReplicaAdded, LogPosition]] = []
@@ -53,7 +63,10 @@ class ChangingMembers(RandomSchedule):
         if action == "vote" and caught_up:
             return promoted(members, self.rng.choice(caught_up), self.rng.choice(members.voters))
         outgoing = self.rng.choice(members.all)
-        return without(members, outgoing) if action == "leave" else None
+        if action != "leave":
+            return None
+        step = without(members, outgoing)
+        return with_learner(step, outgoing) if self.keeps_learners and outgoing in members.voters else step
 
     def announce(self) -> None:
         """Lets each serving leader announce the members. The announcements arrive after any delay."""
@@ -96,12 +109,18 @@ class ChangingMembers(RandomSchedule):
             self.cluster.start(self.rng.choice(down))
 
     def lose_store(self) -> None:
-        """Spares a node that has entries which no other voter has. Its group would have to wait for good."""
+        """Spares a store with data that is neither in the node's log nor in another voter's store."""
         cluster, node = self.cluster, self.cluster.nodes[-1]
         if node in cluster.up():
             others = set(cluster[node].configuration.members.voters) - {node}
-            if any(cluster.members[other].stored >= cluster[node].last_slot for other in others):
+            if any(self._can_stand_in(other, cluster[node].first_slot - 1) for other in others):
                 super().lose_store()
+
+    def _can_stand_in(self, node: int, slot: int) -> bool:
+        """Returns whether the node's durable store has the slot, and says that the node votes."""
+        member = self.cluster.members[node]
+        config = member.config or initial_configuration(*self.cluster.initial_nodes)
+        return member.stored >= max(slot, config.slot) and node in config.members.voters
 
     def stall_disk(self) -> None:
         self.cluster.stall_disk(self.rng.choice(sorted(set(self.cluster.nodes) - self.absent)))

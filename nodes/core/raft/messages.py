@@ -37,11 +37,13 @@ class RequestPreVote(msgspec.Struct, array_like=True, tag=100, frozen=True):
 
 
 class PreVote(msgspec.Struct, array_like=True, tag=101, frozen=True):
-    """Answers a RequestPreVote for the term `proposed`. `term` is the voter's own term."""
+    """Answers a RequestPreVote for the term `proposed`. `term` is the voter's own term. A voter that cannot lead
+    adds the next entries that are `missing` from the candidate's log."""
 
     term: int
     proposed: int
     granted: bool
+    missing: Append | None = None
 
 
 class RequestVote(msgspec.Struct, array_like=True, tag=102, frozen=True):

@@ -207,9 +207,18 @@ class RaftReplica(ReplicatedLog):
             return
         granted = message.term > self.term and self._is_up_to_date(message)
         # A refusal carries our term, so that a candidate that has missed terms asks for a later one next time.
-        self.outbox.reply(sender, PreVote(self.term, message.term, granted))
+        self.outbox.reply(sender, PreVote(self.term, message.term, granted, self._missing_entries(sender, message)))
         if granted and isinstance(self.role, PreCandidate):
             self.role.yield_to(sender)
+
+    def _missing_entries(self, candidate: int, message: RequestPreVote) -> Append | None:
+        """A replica that cannot lead passes its longer log on, because it would otherwise block every election that
+        needs its vote. A candidate whom these entries remove is of more use without them."""
+        log, slot, epoch = self.log, message.last_slot, message.last_epoch
+        is_removed = log.configuration.slot > slot and candidate not in self.members.voters
+        if self.may_campaign or is_removed or slot >= log.last_slot or not log.has(slot, epoch):
+            return None
+        return Append(self.term, slot, epoch, log.batch(slot + 1, self.timing.max_batch_bytes)[0], commit=0)
 
     def _on_request_vote(self, sender: int, message: RequestVote) -> None:
         """A replica votes once per term, durably (case R01), and never for a less up-to-date log (R02). While it hears
@@ -399,6 +408,10 @@ class RaftReplica(ReplicatedLog):
         """Returns the last slot that is chosen and durable here."""
         return min(self.commit_index, self.log.durable_slot)
 
+    @property
+    def may_campaign(self) -> bool:
+        return self.is_voter and not self.needs_snapshot
+
     def update_members(self) -> None:
         """Adopts the newest members in the log."""
         members = self.log.configuration.members
@@ -428,7 +441,7 @@ class RaftReplica(ReplicatedLog):
         self.election_at = self.now + self._rng.randint(self.timing.election_min, self.timing.election_max)
 
     def shorten_election_timer(self) -> None:
-        """Shortens the election timeout and stops protecting the leader, because its connection broke."""
+        """Shortens the election timeout and stops protecting the leader, which is known to be gone."""
         self._last_contact = _NEVER
         self.election_at = min(self.election_at, self.now + self._rng.randint(*_LEADER_LOST_TICKS))
 
@@ -564,7 +577,7 @@ class Follower(Role):
     def tick(self) -> None:
         replica = self.replica
         self._is_reply_due |= self._pending_round != _NONE and replica.timing.is_heartbeat_tick(replica.now)
-        if replica.now >= replica.election_at and replica.is_voter and not replica.needs_snapshot:
+        if replica.now >= replica.election_at and replica.may_campaign:
             replica.campaign()
 
     def on_peer_lost(self, peer: int) -> None:
@@ -703,8 +716,19 @@ class PreCandidate(Campaign):
     def on_pre_vote(self, sender: int, message: PreVote) -> None:
         if message.proposed != self.replica.term + 1:
             return
-        if self._count(sender, message.granted):
+        if message.missing is not None:
+            self._extend_log(message.missing)
+        elif self._count(sender, message.granted):
             self.replica.become_candidate(transfer=False)
+
+    def _extend_log(self, missing: Append) -> None:
+        """Begins again with the longer log, whose members may differ. Only a leader may replace entries."""
+        replica, log = self.replica, self.replica.log
+        if (missing.prev_slot, missing.prev_epoch) == (log.last_slot, log.last_epoch):
+            log.extend(missing.entries)
+            replica.update_members()
+            replica.become_follower(replica.term, None)
+            replica.shorten_election_timer()
 
     def yield_to(self, other: int) -> None:
         """Withdraws in favour of a viable pre-candidate with a smaller node number, to avoid a split vote."""
