@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.txn.messages import PREPARE, Outcome
+from nodes.core.txn.participant.state import ShardState
 from nodes.postgres import connection, worker
 from nodes.sql import keys
 from nodes.sql.ddl import databases, planner
@@ -17,7 +18,7 @@ from nodes.sql.schema import CATALOG_TABLE, TEXT, Change, Fragment, Lock
 from tests.core.txn.fakes import select
 from tests.core.txn.spilling_shard import TXN, SpillingShard
 from tests.sim.env.timeline import SECOND
-from tests.sim.scripting import SqlTransaction, until
+from tests.sim.scripting import SqlTransaction, until, wait_for_response
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, as_received
 from tests.storage.bank import ACCOUNTS
@@ -159,3 +160,16 @@ def test_the_shards_refuse_a_plan_whose_function_has_a_new_overload(simulation: 
         assert run(simulation, sql, TENANT) == [[1]]
         assert run(simulation, f"CREATE FUNCTION tenant.{function} RETURNS int RETURN 7") == []
         assert run_outdated(simulation, sql, TENANT) == [[7]]
+
+
+def test_a_read_of_the_past_waits_for_a_prepared_name(simulation: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shard refuses the plan meanwhile, which the client must not notice."""
+    for sql in (TABLE, "CREATE SCHEMA tenant", "INSERT INTO t VALUES (1, 'a', 1)"):
+        assert run(simulation, sql) == []
+    reply: Any = simulation.operations[-1].response
+    with monkeypatch.context() as patch:
+        patch.setattr(ShardState, "may_have_any", lambda *_: True)
+        read = send(simulation, "SELECT v FROM t WHERE id = 1", TENANT, reply.commit_ts)
+        simulation.cluster.run(SECOND)
+        assert read.response is None
+    assert as_received(wait_for_response(simulation, read).results)[0].rows == [["a"]]

@@ -5,7 +5,8 @@ may have changed or restarted. At the end, the read also runs directly on every 
 a copy of a store like those that lagging replicas receive.
 
 *Invariant checked* (5 in docs/architecture/14-invariants.md): the read returns the same rows, or SnapshotTooOld if the
-horizon has passed it. The order of rows is not compared.
+horizon has passed it. The order of rows is not compared. A shard refuses a plan while a name that would change it is
+prepared (`may_have_any`), and the gateway then tries again. Such a read must succeed at the end.
 """
 
 from __future__ import annotations
@@ -64,6 +65,8 @@ class SnapshotChecker:
         self.model, self.rng = model, rng
         self.reads: list[RecordedRead] = []
         self.answered = 0
+        self._postponed: list[RecordedRead] = []
+        self._is_at_end = False
 
     # -- recording reads
 
@@ -133,6 +136,9 @@ class SnapshotChecker:
     def _on_answer(self, read: RecordedRead, gateway: int, rows: Rows, error: StoreError | None, stale: int) -> None:
         if isinstance(error, Unavailable) or LOST in f"{error}":
             return
+        if stale == 0 and not self._is_at_end and any(each.absent for part in read.parts.values() for each in part):
+            self._postponed.append(read)
+            return
         self.answered += 1
         response = formatting.answer(error) if error is not None else "answered"
         self.cluster.log_event(f"repeated snapshot at {formatting.timestamp(read.ts)}: {response}", gateway, "<")
@@ -159,8 +165,8 @@ class SnapshotChecker:
             for name in read.parts:
                 is_late = 0 < self.model.shards[name].split_ts < read.ts
                 require(not is_late, SPLITS, f"{name} was read at {read.ts}, which is after its split")
-        sample = self.rng.sample(self.reads, min(MAX_AT_END, len(self.reads)))
-        before = self.answered
+        sample = self.rng.sample(self.reads, min(MAX_AT_END, len(self.reads))) + self._postponed
+        before, self._is_at_end = self.answered, True
         for read in sample:
             self.repeat_read(read, self.rng.choice(self.cluster.members()))
         for _ in range(20):
