@@ -21,8 +21,16 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from nodes.core.locality import Locality
-from nodes.core.membership import ClusterMembership, NodeDescriptor, descriptor_of
+from nodes.constants import SYSTEM_SHARD
+from nodes.core.locality import Locality, initial_placement
+from nodes.core.membership import (
+    ClusterMembership,
+    Configuration,
+    Members,
+    NodeDescriptor,
+    descriptor_of,
+    initial_configuration,
+)
 from txstore.protocol.ids import node_name
 
 RESEND_TICKS = 4
@@ -30,13 +38,30 @@ RESEND_TICKS = 4
 
 class ClusterIdentity(msgspec.Struct, array_like=True, frozen=True, tag=190):
     """This record and message holds the cluster's permanent settings. `incarnations` and `localities` describe the
-    initial nodes at the bootstrap, by their numbers. A cluster that 0.3.0 has created has no `localities`."""
+    initial nodes at the bootstrap, by their numbers. `voters` has those with which each group began. A cluster that
+    0.3.0 has created has neither `localities` nor `voters`."""
 
     cluster_id: bytes
     incarnations: dict[int, bytes]
     shards: int
     replicas: int
     localities: dict[int, Locality] = {}
+    voters: dict[str, tuple[int, ...]] = {}
+
+
+def placed(identity: ClusterIdentity, localities: dict[int, Locality]) -> ClusterIdentity:
+    """Completes the identity of a new cluster."""
+    voters = initial_placement(len(identity.incarnations), identity.shards, identity.replicas, localities)
+    return replace(identity, localities=localities, voters=voters)
+
+
+def initial_configurations(identity: ClusterIdentity) -> dict[str, Configuration]:
+    """Returns each group's members at the bootstrap. Every node reads the catalog, so it is at least a learner of
+    `s0`."""
+    voters = identity.voters or placed(identity, identity.localities).voters
+    configurations = {group: initial_configuration(*each) for group, each in voters.items()}
+    learners = tuple(sorted(set(identity.incarnations).difference(voters[SYSTEM_SHARD])))
+    return configurations | {SYSTEM_SHARD: Configuration(0, Members(voters[SYSTEM_SHARD], learners))}
 
 
 class Incarnation(msgspec.Struct, array_like=True, frozen=True, tag=191):
@@ -207,7 +232,7 @@ class Bootstrapper:
     def _announced_identity(self) -> ClusterIdentity:
         announced = sorted(self._announced.items())
         identity = self._new_identity({node: each.incarnation for node, each in announced})
-        return replace(identity, localities={node: each.locality for node, each in announced if each.locality})
+        return placed(identity, {node: each.locality for node, each in announced if each.locality})
 
     def _persist(self, cluster_identity: ClusterIdentity, callback: Callable[[], None]) -> None:
         self.cluster_identity = cluster_identity

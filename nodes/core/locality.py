@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from functools import partial
+
 import msgspec
+
+from txstore.protocol.ids import node_name
 
 
 class Locality(msgspec.Struct, array_like=True, frozen=True):
@@ -10,3 +15,37 @@ class Locality(msgspec.Struct, array_like=True, frozen=True):
 
     host: str
     zone: str = ""
+
+
+def initial_placement(
+    nodes: int, shards: int, replicas: int, localities: Mapping[int, Locality] | None = None
+) -> dict[str, tuple[int, ...]]:
+    """Maps each group to its initial voters, with the preferred leader first. `s0` has one on each of up to five hosts.
+    The shards and the coordinator groups (three, or one per node if there are fewer) are placed round-robin, but skip a
+    node whose host or zone they have. A cluster with fewer nodes than replicas has the groups of a full one, and the
+    nodes that join fill their vacancies.
+
+    0.3.0 did not record the result, so it must not change for up to five nodes without localities."""
+    planned = max(nodes, replicas)
+    where = {node: (localities or {}).get(node, Locality(node_name(node))) for node in range(1, planned + 1)}
+
+    def crowding(others: Sequence[int], node: int) -> tuple[int, int]:
+        hosts, zones = [where[each].host for each in others], [where[each].zone for each in others]
+        return hosts.count(where[node].host), zones.count(where[node].zone) if where[node].zone else 0
+
+    order = sorted(where, key=lambda node: crowding(range(1, node), node))  # hosts and zones take turns
+
+    def ring(start: int, count: int) -> tuple[int, ...]:
+        places = [order[(start + i) % planned] for i in range(planned)]
+        voters: list[int] = []
+        for _ in range(min(count, nodes)):
+            free = [node for node in places if node <= nodes and node not in voters]
+            voters.append(min(free, key=partial(crowding, voters)))
+        return tuple(voters)
+
+    stride = max(1, nodes // 3)  # keeps the coordinator groups apart
+    groups = {f"c{i + 1}": ring(i * stride, replicas) for i in range(min(3, planned))}
+    host_count = len({each.host for each in where.values()})  # on one machine, each node counts as a host
+    groups["s0"] = ring(0, max(replicas, min(5, host_count if host_count > 1 else nodes)))
+    groups.update({f"s{i}": ring(i, replicas) for i in range(1, shards + 1)})
+    return groups

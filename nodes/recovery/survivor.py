@@ -19,7 +19,7 @@ from typing import Any, cast
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.bootstrap import ClusterIdentity
+from nodes.core.bootstrap import ClusterIdentity, initial_configurations
 from nodes.core.engine import CHILD_BASE_SLOT, StoreManager
 from nodes.core.entry import Entry
 from nodes.core.membership import (
@@ -56,7 +56,6 @@ from nodes.core.txn.entries import (
 from nodes.core.txn.participant.state import ShardState
 from nodes.messages import NODE_CODE, RecoveryPoint, encode_record
 from nodes.replicas.loader import create_system_tables
-from nodes.replicas.router import initial_configurations
 from nodes.sql import sequences
 from nodes.sql.schema import SEQUENCE, Image, TableDef
 from nodes.sql.shard_map import ShardMap

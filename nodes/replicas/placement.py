@@ -18,7 +18,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from nodes.constants import SYSTEM_SHARD
-from nodes.core.bootstrap import ClusterIdentity
+from nodes.core.bootstrap import ClusterIdentity, initial_configurations
 from nodes.core.engine import CHILD_BASE_SLOT, Store, StoreBlocked
 from nodes.core.locality import Locality
 from nodes.core.membership import (
@@ -39,7 +39,6 @@ from nodes.messages import (
     encode_record,
 )
 from nodes.replicas.interfaces import LocalNode, Replica
-from nodes.replicas.router import initial_configurations
 from txstore.protocol import ids
 
 ANNOUNCE_TICKS = 100

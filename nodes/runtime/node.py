@@ -31,6 +31,7 @@ from nodes.core.bootstrap import (
     Bootstrapper,
     ClusterIdentity,
     Incarnation,
+    initial_configurations,
 )
 from nodes.core.engine import Store
 from nodes.core.membership import ClusterMembership, Members, descriptor_of
@@ -54,7 +55,6 @@ from nodes.network.transport import Transport
 from nodes.recorders.activity import PEER_CONNECTED, PEER_LOST
 from nodes.replicas.compaction import read_records
 from nodes.replicas.driver import Driver
-from nodes.replicas.router import initial_placement
 from nodes.reports import status
 from nodes.reports.fan_out import FanOut
 from nodes.reports.metrics import NodeMetrics
@@ -303,8 +303,8 @@ class Node:
         """Returns the members of every group, as far as this node knows."""
         if self.driver is not None:
             return self.driver.placement.all_members()
-        initial_members = initial_placement(len(self.config.nodes), self.config.shards, self.config.replicas)
-        return {name: Members(nodes) for name, nodes in initial_members.items()}
+        identity = self._bootstrapper.cluster_identity or self._new_identity(dict.fromkeys(self.config.nodes, b""))
+        return {name: each.members for name, each in initial_configurations(identity).items()}
 
     def _list_nodes(self) -> NodeList:
         """Returns the same object until the membership changes."""

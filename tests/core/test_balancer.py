@@ -13,9 +13,8 @@ from nodes.core.balancer.orders import apply_order
 from nodes.core.balancer.planner import GIVE_UP_MS, HAND_BACK_AFTER_MS, advance
 from nodes.core.balancer.state import ClusterState, GroupState, NodeState
 from nodes.core.balancer.view import placement_view
-from nodes.core.locality import Locality
+from nodes.core.locality import Locality, initial_placement
 from nodes.core.membership import REMOVE, REPLACE, ClusterMembership, Members, MembershipCommand, Move, Split
-from nodes.replicas.router import initial_placement
 from nodes.sql.shard_map import ShardMap
 from tests.support.tiers import sampled
 from txstore.errors import BadRequest, NotFound

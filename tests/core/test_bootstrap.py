@@ -18,13 +18,14 @@ from nodes.core.bootstrap import (
     ClusterIdentity,
     Incarnation,
     UnknownMember,
+    placed,
 )
 from nodes.core.locality import Locality
 from nodes.core.membership import ClusterMembership, NodeDescriptor
 
 NODES = (1, 2, 3)
 LOCALITIES = {node: Locality(f"host{node}") for node in NODES}
-IDENTITY = ClusterIdentity(b"cluster", {1: b"i1", 2: b"i2", 3: b"i3"}, 3, 3, LOCALITIES)
+IDENTITY = placed(ClusterIdentity(b"cluster", {1: b"i1", 2: b"i2", 3: b"i3"}, 3, 3), LOCALITIES)
 
 
 def new_identity(incarnations: dict[int, bytes]) -> ClusterIdentity:

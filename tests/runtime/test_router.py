@@ -6,8 +6,9 @@ from itertools import product
 
 import pytest
 
-from nodes.core.locality import Locality
-from nodes.replicas.router import HINT_TICKS, Router, initial_placement
+from nodes.core.bootstrap import ClusterIdentity, initial_configurations
+from nodes.core.locality import Locality, initial_placement
+from nodes.replicas.router import HINT_TICKS, Router
 
 SIZES = [(n, s, r) for n, s, r in product(range(1, 8), (1, 3, 6), (1, 3, 5)) if r <= n]
 
@@ -71,8 +72,25 @@ def test_on_one_machine_each_node_counts_as_a_host() -> None:
     assert initial_placement(5, 6, 3, dict.fromkeys(range(1, 6), Locality("a"))) == initial_placement(5, 6, 3)
 
 
-def test_all_nodes_compute_the_same_placement() -> None:
-    assert initial_placement(5, 6, 3) == initial_placement(5, 6, 3)
+def initial_voters(identity: ClusterIdentity) -> dict[str, tuple[int, ...]]:
+    return {name: each.members.voters for name, each in initial_configurations(identity).items()}
+
+
+def test_the_recorded_voters_hold_whatever_the_rules_say_now() -> None:
+    voters: dict[str, tuple[int, ...]] = {"c1": (2,), "s0": (2,), "s1": (1,)}
+    assert initial_voters(ClusterIdentity(b"", {1: b"", 2: b""}, 1, 1, voters=voters)) == voters
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), list(product(range(1, 6), repeat=2)))
+def test_a_cluster_without_recorded_voters_has_those_of_release_0_3(nodes: int, replicas: int) -> None:
+    places = list(range(1, max(nodes, replicas) + 1))
+    starts = {f"c{place}": place - 1 for place in places[:3]} | {f"s{shard}": shard for shard in range(1, 7)}
+    expected = {
+        name: tuple(node for node in (places * 7)[start : start + replicas] if node <= nodes)
+        for name, start in starts.items()
+    }
+    identity = ClusterIdentity(b"", dict.fromkeys(places[:nodes], b""), 6, replicas)
+    assert initial_voters(identity) == expected | {"s0": tuple(places[:nodes])}
 
 
 # -- guesses

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
-from nodes.replicas.router import initial_placement
+from nodes.core.locality import initial_placement
 from nodes.sql.keys import shard_slot
 from nodes.sql.shard_map import ShardMap
 from tests.support import browser as browsers

@@ -18,15 +18,14 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from nodes.constants import Constants
-from nodes.core.bootstrap import BootCount, ClusterIdentity
+from nodes.core.bootstrap import BootCount, ClusterIdentity, placed
 from nodes.core.engine import StoreBlocked
-from nodes.core.locality import Locality
+from nodes.core.locality import Locality, initial_placement
 from nodes.core.membership import ClusterMembership
 from nodes.core.replicated_log import TICK_MS, Timing
 from nodes.messages import NODE_CODE, RecoveryPoint, SegmentBoundaries, encode_record, peer_codec
 from nodes.replicas.compaction import read_records
 from nodes.replicas.driver import Driver
-from nodes.replicas.router import initial_placement
 from nodes.runtime.node import DISK_TICKS
 from nodes.sql.shard_map import ShardMap
 from nodes.storage.reserve import LOW_BYTES
@@ -274,8 +273,8 @@ class SimCluster:
         self.constants = constants or drawn
         self.timing = draw_timing(self.rng, often_small=profile == "turnover")
         places = {n: self.localities.get(n, Locality(f"n{n}")) for n in initial}
-        self.cluster_identity = ClusterIdentity(
-            CLUSTER_ID, {n: b"i%d" % n for n in initial}, shards, len(NODES), places
+        self.cluster_identity = placed(
+            ClusterIdentity(CLUSTER_ID, {n: b"i%d" % n for n in initial}, shards, len(NODES)), places
         )
         self.trace = hashlib.blake2b(digest_size=16)
         self.recorder: Recorder | None = None
