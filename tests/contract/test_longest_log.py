@@ -40,6 +40,15 @@ def only_log_without_store(core: Core) -> LogCluster:
     return cluster
 
 
+def answers_with_entries(cluster: LogCluster) -> list[PreVote]:
+    """Returns a list that collects them from now on."""
+    answers: list[PreVote] = []
+    cluster.effects_hook = lambda _, effects: answers.extend(
+        message for _, message in effects.sends if isinstance(message, PreVote) and message.missing
+    )
+    return answers
+
+
 def test_chosen_entries_are_recovered_from_a_replica_without_a_store(core: Core) -> None:
     cluster = only_log_without_store(core)
     assert cluster.elect() == 3
@@ -47,10 +56,8 @@ def test_chosen_entries_are_recovered_from_a_replica_without_a_store(core: Core)
 
 
 def test_a_candidate_ignores_entries_that_it_has_been_given_before() -> None:
-    cluster, answers = only_log_without_store(RaftReplica), []
-    cluster.effects_hook = lambda _, effects: answers.extend(
-        message for _, message in effects.sends if isinstance(message, PreVote)
-    )
+    cluster = only_log_without_store(RaftReplica)
+    answers = answers_with_entries(cluster)
     cluster.run_until(lambda: bool(answers))
     last_slot = cluster[3].last_slot
     while not cluster.queue:
@@ -87,6 +94,28 @@ def test_a_candidate_is_not_given_its_own_removal() -> None:
     cluster.compact(1, slot)
     reconfigure(cluster, 1, without(members(cluster, 1), 2))
     cluster.lose_store(1)
-    cluster.run(100)
+    cluster.run(200)
     cluster.start(3)
     assert cluster.elect() == 2
+
+
+def test_a_majority_that_can_elect_a_leader_takes_no_entries() -> None:
+    """With the removal of n3, n2 would need the vote of n1, whose disk has failed."""
+    cluster = compacted(RaftReplica, 1, 2, 3)
+    reconfigure(cluster, 1, without(members(cluster, 1), 3))
+    cluster.queue.clear()
+    cluster.lose_store(1)
+    cluster.stall_disk(1)
+    cluster[2].on_peer_lost(1)
+    assert members(cluster, cluster.elect()).voters == (1, 2, 3)
+
+
+def test_entries_on_a_slow_link_are_not_sent_again_at_once() -> None:
+    cluster = only_log_without_store(RaftReplica)
+    cluster.cut = {(1, 3)}
+    answers = answers_with_entries(cluster)
+    cluster.run_until(lambda: bool(answers))
+    cluster.run(3 * SMALL.election_min)
+    assert len(answers) == 1
+    cluster.heal()
+    assert cluster.elect() == 3

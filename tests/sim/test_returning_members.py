@@ -28,6 +28,11 @@ def contract(test: str) -> None:
         getattr(importlib.import_module("tests.contract.test_returning_members"), test)(core)
 
 
+def election(test: str) -> None:
+    """Works like `contract`, for the tests of Raft's elections."""
+    getattr(importlib.import_module("tests.contract.test_longest_log"), test)()
+
+
 def leaders(simulation: Simulation) -> dict[str, Group]:
     groups = [group for driver in simulation.cluster.drivers() for group in driver.groups.values()]
     return {group.group: group for group in groups if group.served_epoch}

@@ -34,11 +34,12 @@ class RequestPreVote(msgspec.Struct, array_like=True, tag=100, frozen=True):
     term: int
     last_slot: int
     last_epoch: int
+    wants_entries: bool = False
 
 
 class PreVote(msgspec.Struct, array_like=True, tag=101, frozen=True):
     """Answers a RequestPreVote for the term `proposed`. `term` is the voter's own term. A voter that cannot lead
-    adds the next entries that are `missing` from the candidate's log."""
+    adds the next entries that are `missing` from the log of a candidate that wants them."""
 
     term: int
     proposed: int

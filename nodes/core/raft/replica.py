@@ -63,6 +63,8 @@ _Batches = dict[tuple[int, int], tuple[Append, int]]
 _NEVER = -(1 << 60)  # This tick precedes all others.
 _PREFERRED_TICKS = (1, 3)
 _LEADER_LOST_TICKS = (1, 4)
+# Only every so many pre-votes ask for entries. They may be large, and may change the members for the worse.
+_PRE_VOTES_PER_FETCH = 4
 
 _FROM_LEADERS = frozenset({Append, Heartbeat, TimeoutNow})
 _RESPONSES = frozenset({Appended, AppendRefused, HeartbeatReply, Vote, PreVote, TransferDeclined, HigherTerm})
@@ -93,6 +95,7 @@ class RaftReplica(ReplicatedLog):
         self._leader: int | None = None
         self._last_contact = _NEVER
         self._was_transferred = False
+        self.pre_votes = 0  # since the last leader
         self._rng = rng
         self._clocks: dict[int, int] = {}
         self._recover(records, applied, config)
@@ -145,7 +148,7 @@ class RaftReplica(ReplicatedLog):
             assert term > self.term or not self.is_leader, "a term has one leader"
             self.become_follower(term, sender)
         assert self._leader in (None, sender), "a term has one leader"
-        self._leader = sender
+        self._leader, self.pre_votes = sender, 0
         self.on_contact(sender, 0)
         return True
 
@@ -206,8 +209,9 @@ class RaftReplica(ReplicatedLog):
         if self.has_live_leader():
             return
         granted = message.term > self.term and self._is_up_to_date(message)
+        missing = self._missing_entries(sender, message) if message.wants_entries else None
         # A refusal carries our term, so that a candidate that has missed terms asks for a later one next time.
-        self.outbox.reply(sender, PreVote(self.term, message.term, granted, self._missing_entries(sender, message)))
+        self.outbox.reply(sender, PreVote(self.term, message.term, granted, missing))
         if granted and isinstance(self.role, PreCandidate):
             self.role.yield_to(sender)
 
@@ -475,6 +479,7 @@ class RaftReplica(ReplicatedLog):
     def campaign(self) -> None:
         """Starts a pre-vote."""
         self._was_transferred = False
+        self.pre_votes += 1
         self._become(PreCandidate(self))
 
     def take_over(self) -> None:
@@ -491,6 +496,7 @@ class RaftReplica(ReplicatedLog):
         """Becomes the leader after a majority has voted for this replica in the current term."""
         assert self.vote == self.me, "a leader must have voted for itself"
         assert self.outbox.term_is_durable, "a leader's own vote must be durable"
+        self.pre_votes = 0
         self._become(Leader(self))
 
     def _become(self, role: Role) -> None:
@@ -699,10 +705,11 @@ class Campaign(Role, ABC):
 class PreCandidate(Campaign):
     """Stays in its current term and asks which voters would elect it in the next one."""
 
-    __slots__ = ()
+    __slots__ = ("_wants_entries",)
 
     def __init__(self, replica: RaftReplica) -> None:
         super().__init__(replica)
+        self._wants_entries = replica.pre_votes % _PRE_VOTES_PER_FETCH == 0
         self.handlers = {PreVote: self.on_pre_vote}
 
     def start(self) -> None:
@@ -712,6 +719,7 @@ class PreCandidate(Campaign):
             self.replica.become_candidate(transfer=False)
         else:
             self._request_votes()
+            self._wants_entries = False
 
     def on_pre_vote(self, sender: int, message: PreVote) -> None:
         if message.proposed != self.replica.term + 1:
@@ -727,6 +735,7 @@ class PreCandidate(Campaign):
         if (missing.prev_slot, missing.prev_epoch) == (log.last_slot, log.last_epoch):
             log.extend(missing.entries)
             replica.update_members()
+            replica.pre_votes = _PRE_VOTES_PER_FETCH - 1  # more entries may follow
             replica.become_follower(replica.term, None)
             replica.shorten_election_timer()
 
@@ -737,7 +746,8 @@ class PreCandidate(Campaign):
 
     def _request(self, peer: int) -> None:
         replica, log = self.replica, self.replica.log
-        replica.outbox.sends.append((peer, RequestPreVote(replica.term + 1, log.last_slot, log.last_epoch)))
+        request = RequestPreVote(replica.term + 1, log.last_slot, log.last_epoch, self._wants_entries)
+        replica.outbox.sends.append((peer, request))
 
 
 class Candidate(Campaign):

@@ -75,8 +75,8 @@ def show_message(message: Any) -> str:
     for name in ("granted", "transfer"):
         if name in fields:
             fields[name] = "yes" if fields[name] else "no"
-    fields.pop("clock_ms", None)
-    fields.pop("deliverable_slot", None)
+    for name in ("clock_ms", "deliverable_slot", "wants_entries", "missing"):
+        fields.pop(name, None)
     if "vote" in fields:
         fields["vote"] = show_node(fields["vote"] or None)
     tokens = " ".join(f"{name}={value}" for name, value in fields.items())
