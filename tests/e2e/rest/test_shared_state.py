@@ -233,6 +233,13 @@ def test_a_long_copy_is_not_mistaken_for_a_silent_store(first):
     assert first("follower.remote.is_silent") is False
 
 
+def test_a_log_in_waits_for_a_thread_that_is_still_copying(first, second):
+    new_user(second, "judy")
+    first("from unittest import mock; busy = mock.Mock(**{'acquire.side_effect': [False, False, True]})")
+    first("with mock.patch.object(follower, '_lock', busy): follower.catch_up()")
+    assert first("User.objects.filter(username='judy').exists()") is True
+
+
 @pytest.mark.long
 def test_thousands_of_tokens_and_concurrent_writers_on_both_hosts(first, second, web):
     token = new_user(first, "grace")

@@ -61,10 +61,19 @@ def catch_up() -> None:
     with suppress(StoreError, DatabaseError):
         if not is_filled():
             _refresh(remote.TIMEOUT_S)
-        elif not remote.is_silent:
-            _refresh(remote.QUICK_TIMEOUT_S)
+        else:
+            _refresh_while_store_answers()
         if connection.is_replica and not (remote.is_silent or roles.has_failed or connection.in_atomic_block):
             roles.publish()  # after a restore or an upgrade, the nodes may not know the caller yet
+
+
+def _refresh_while_store_answers() -> None:
+    """Another thread may need several short timeouts to copy the rows, as after a restore."""
+    for _ in range(ATTEMPTS):
+        with suppress(Unavailable):
+            if not remote.is_silent:
+                _refresh(remote.QUICK_TIMEOUT_S)
+            return
 
 
 def change(function: Callable[[], T]) -> T:
