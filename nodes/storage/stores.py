@@ -84,7 +84,11 @@ class SqliteStores:
             self._open.remove(store)
             store.close()
         if path.exists():
-            path.rename(self._damaged(group))
+            kept = self._damaged(group)
+            if kept.exists() and kept.stat().st_size >= path.stat().st_size:
+                path.unlink()  # a restart that has failed leaves an empty store, which must not replace the data
+            else:
+                path.rename(kept)
             self._numbers[group] += 1
 
     def retire(self, group: str, store: Store) -> None:

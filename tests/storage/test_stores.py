@@ -105,6 +105,18 @@ def test_unrelated_files_are_left_alone(tmp_path: Path) -> None:
     assert names(directory) == ["notes.txt", "s1.db"]
 
 
+def test_the_empty_store_of_a_failed_restart_does_not_replace_the_damaged_one(tmp_path: Path) -> None:
+    stores = open_stores(tmp_path)
+    fill(stores.open("s1"), 1)  # type: ignore[arg-type]
+    stores.quarantine("s1")
+    damaged = (tmp_path / "s1.damaged").read_bytes()
+    stores.open("s1")
+    stores.quarantine("s1")
+    assert names(tmp_path) == ["s1.damaged"]
+    assert (tmp_path / "s1.damaged").read_bytes() == damaged
+    stores.close()
+
+
 def test_a_damaged_store_is_kept_until_a_sound_one_arrives(tmp_path: Path, content: bytes) -> None:
     directory = tmp_path / "engines"
     stores = open_stores(directory)

@@ -47,7 +47,7 @@ class SimStores:
         self.live: dict[str, SqliteStore] = {}
         self.durable: dict[str, bytes] = {}
         self.lost: dict[str, SqliteStore] = {}  # stores lost since the current process started
-        self.damaged: dict[str, bool] = {}  # group -> whether it was set aside; kept until a new store opens
+        self.damaged: dict[str, bool] = {}  # group -> whether it was set aside; kept until a new store is synced
         self._corruption_seen: set[str] = set()  # groups in which a statement hit the damage, which stops the replica
         self._commits: dict[str, int] = {}  # the number of commits since the last sync
         self._sampled_commit: dict[str, bytes] = {}  # the content after one of those commits
@@ -58,7 +58,6 @@ class SimStores:
         if self.damaged.get(group) is False:
             count("damage found at the start")
             raise StoreDamaged(DAMAGED)
-        self.damaged.pop(group, None)
         if group not in self.live:
             self.live[group] = self._build(group, self._after_reopen.pop(group, None) or self.durable.get(group))
         return self.live[group]
@@ -102,6 +101,8 @@ class SimStores:
         """Syncs the group's store, unless it was or will be replaced. Returns whether it did."""
         is_current = self.live.get(group) is store
         if is_current:
+            if self.damaged.get(group):
+                del self.damaged[group]
             self._durable_now(group, store._main.db.serialize("main"))
         return is_current
 
