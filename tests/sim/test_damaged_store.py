@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, lockstep
+from txstore.errors import StoreDamaged
 from txstore.protocol import ids
 
 
 def test_a_replica_of_the_catalog_restarts_when_its_disk_has_room_again() -> None:
-    with lockstep() as cluster:
+    with lockstep("CREATE TABLE t (id int PRIMARY KEY)") as cluster:
         stores, driver, code = cluster.nodes[3].stores, cluster.drivers()[2], ids.group_code("s0")
         assert stores.damage("s0")
-        stores.has_space = lambda: not stores.damaged.get("s0")
-        Client(cluster, 1).rounds("CREATE TABLE t (id int PRIMARY KEY)")
+        stores.has_space = lambda: False
+        driver.groups[code].fail(StoreDamaged("a page is bad"))
         cluster.run(5 * SECOND)
         assert driver.groups[code].stopped
         assert cluster.lost() == {(3, "s0")}
