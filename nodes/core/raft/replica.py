@@ -229,7 +229,7 @@ class RaftReplica(ReplicatedLog):
         from a leader it ignores requests (R12, R20), unless that leader asked for the election (R22). A learner answers
         too, because it may be a voter without knowing it yet (R21). The candidate decides whose votes count.
 
-        *Invariants*: a pre-vote changes no persistent state. A granted vote is sent only when it is durable.
+        *Invariants*: a voter records nothing for a pre-vote. A granted vote is sent only when it is durable.
         See the Raft paper, section 5.4.1, and the dissertation, sections 4.2.3 and 9.6.
         """
         if message.term < self.term:
@@ -661,7 +661,7 @@ class Follower(Role):
 class Campaign(Role, ABC):
     """Runs Raft elections. A pre-candidate asks whether it could win, and only then does a candidate ask for votes.
 
-    A pre-vote changes no state, so a partitioned node keeps its term and disturbs nobody when it returns (case R11).
+    A pre-vote changes no term, so a partitioned node keeps its own and disturbs nobody when it returns (case R11).
     Both roles resend unanswered requests, and start over after an election timeout.
 
     *Invariants*: a node starts a term only after it has won a pre-vote, or at the leader's request. Its own vote counts
