@@ -45,8 +45,8 @@ def test_no_type_has_changed_in_a_way_that_breaks_a_mixed_cluster(previous: dict
 
 
 def test_the_recording_is_that_of_the_newest_release(previous: dict[str, Any]) -> None:
-    """A later recording would hide the changes that break a rolling upgrade. The promise begins with 0.4.0."""
-    promised = [each for each in changelog_headings() if "released" not in each or each.startswith("0.4.0 ")]
+    """A later recording would hide the changes that break a rolling upgrade."""
+    promised = [each for each in changelog_headings() if "released" not in each]
     assert previous["release"] == promised[0]
 
 
