@@ -14,24 +14,27 @@ WORKERS := 3
 # Markers choose the tier of a test (pyproject.toml). The static tests run in `make check`.
 PYTEST := PYTHONHASHSEED=0 $(PYTHON) -m pytest -q --ignore=tests/static --durations=10
 
-# The tests need PostgreSQL (as a peer and for Django), Redis (as the broker), bubblewrap (sandboxes for the compose
-# services), curl, strace (to see what reached the disk), a browser, libfaketime (wrong clocks), a
-# compiler for the nodes, Prometheus, Alertmanager, nginx, HAProxy, and systemd (to check the unit).
+# `make test` needs none of these packages. libfaketime sets wrong clocks, and systemd checks the unit.
+SYSTEM_PACKAGES := chromium-headless-shell fonts-dejavu-core libfaketime prometheus nginx-light haproxy systemd
+# These compile the nodes, and run the peer of the benchmarks.
+BENCH_PACKAGES := gcc python3-dev postgresql-15
+CONTAINER_PACKAGES := podman runc netavark aardvark-dns iptables debootstrap
 JDBC_PACKAGES := default-jdk-headless libpostgresql-jdbc-java
-TEST_PACKAGES := postgresql-15 redis-server bubblewrap curl strace chromium-headless-shell fonts-dejavu-core \
-	libfaketime gcc python3-dev prometheus prometheus-alertmanager nginx-light openssl haproxy systemd
 HOSTS_PACKAGES := iproute2 nftables tcpdump
 
 .PHONY: grow hosts help up compiled demo test test-long fuzz check sim kill atomic-kill django-tests chaos histories \
 	noisy-neighbor failover soak bench capacity analytics coordination leases django-suite sql-random sql-logic sql-django \
-	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps
+	tpcc tpch drill reset fresh image venv packages protocol-fuzz large-dump large-cluster psycopg-suite sql-suites apps \
+	test-system test-tools bench-packages long-packages pins
 
 help:
 	@echo "Every day:"
 	@echo "make up             start the cluster, the web server, the SQL server and Celery; Ctrl-C stops them"
 	@echo "make demo           run a bank on the running cluster, kill a node, and verify the money (ARGS=\"--seconds 60\")"
 	@echo "make check          check style, types, house rules and the docs"
-	@echo "make test           check a commit as CI does, within 15 minutes; installs what the tests need"
+	@echo "make test           run the tests that need no root, after make check; installs what they need"
+	@echo "make test-system    run the tests that need Debian's packages or root; CI runs both"
+	@echo "make pins           bring the pinned packages in line with pyproject.toml (ARGS=--upgrade)"
 	@echo "make reset          delete the data directory, after asking"
 	@echo
 	@echo "Examples and benchmarks:"
@@ -50,8 +53,8 @@ help:
 	@echo "make protocol-fuzz  send malformed messages to the SQL server (ROUNDS=100000)"
 	@echo "make large-dump     move a million rows in and out with pg_dump and pg_restore (ARGS=\"--rows 100000\")"
 	@echo "make large-cluster  measure restart, replacement, backup and restore with ten million rows (ARGS=\"--rows 100000\")"
-	@echo "make fresh          run make up and make test in a new Debian root; needs root and debootstrap"
-	@echo "make image          build and run the files in docker/ without Docker; needs root and debootstrap"
+	@echo "make fresh          run make up, the tour and make test as a user in a new Debian root; needs root and debootstrap"
+	@echo "make image          build the image, and run compose.yaml on podman; needs root"
 	@echo
 	@echo "Fault injection:"
 	@echo "make hosts          follow the guide for three hosts, and kill, cut off and destroy them (ARGS=--once); needs root"
@@ -100,125 +103,124 @@ build/spark/installed: docs/examples/analytics/requirements.txt | venv
 
 # The nodes run interpreted, so that the verdict does not depend on an earlier `make compiled`.
 # Collecting the tests caches their bytecode on the core that mypy leaves idle. Otherwise each worker would compile them.
-test:
-	@$(MAKE) --no-print-directory -j 2 packages venv
+test: test-tools
 	$(PYTEST) --collect-only $(ARGS) >/dev/null 2>&1 & $(MAKE) --no-print-directory check; checked=$$?; wait; exit $$checked
-	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long" $(ARGS)
+	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "not long and not system" $(ARGS)
+
+test-system: packages test-tools
+	TXSTORE_INTERPRETED=1 $(PYTEST) -n $(WORKERS) -m "system and not long" $(ARGS)
 
 # In the first part, the workers take files as they come. pytest exits with 5 if ARGS select no test of one part.
-test-long: packages compiled
-	@sh txstore/bootstrap.sh conda seaweedfs seaweedfs=4.18
-	@sh txstore/bootstrap.sh conda kubernetes kubernetes-server=1.34 kubernetes-client etcd
-	@sh txstore/bootstrap.sh packages debootstrap $(HOSTS_PACKAGES) $(JDBC_PACKAGES)
+test-long: packages long-packages test-tools compiled
 	$(PYTEST) -n 4 --dist loadfile -m "long and not (alone or background or fuzz)" $(ARGS); together=$$?; \
 	$(PYTEST) -n 2 --dist loadgroup -m "alone or background" $(ARGS); case $$together$$? in 00 | 05 | 50) ;; *) exit 1 ;; esac
 
 fuzz: MINUTES = 10
-fuzz: packages venv
+fuzz: test-tools
 	@end=$$(($$(date +%s) + 60 * $(MINUTES))); while :; do \
 		seed=$$(shuf -i 1000000-999999999 -n 1); echo "A round with the seed $$seed"; \
 		$(PYTEST) -n $(WORKERS) -m fuzz --seed $$seed $(ARGS) || exit 1; \
 		[ $$(date +%s) -lt $$end ] || break; \
 	done
 
-check: venv
+check: test-tools
 	$(PYTHON) -m ruff check .
 	$(PYTHON) -m ruff format --check .
 	.venv/bin/lint-imports --no-cache
 	$(PYTHON) -m mypy & $(PYTHON) -m pytest -q tests/static; static=$$?; wait $$! && exit $$static
 
-sim: venv
+sim: test-tools
 	$(PYTHON) -m tests.contract --seeds $(SEEDS)
 	$(PYTHON) -m tests.sim --seeds $(SEEDS)
 
-hosts: packages venv
+hosts: packages test-tools
 	@sh txstore/bootstrap.sh packages $(HOSTS_PACKAGES)
 	$(PYTHON) -m tests.e2e.hosts $(ARGS)
 
-grow: venv
+grow: test-tools
 	$(PYTHON) -m tests.e2e.grow $(ARGS)
 
-kill: venv
+kill: test-tools
 	$(PYTHON) -m tests.e2e.faults.kill --rounds $(N)
 
 atomic-kill: ROUNDS = 25
-atomic-kill: packages venv
+atomic-kill: test-tools
 	$(PYTHON) -m tests.e2e.databases.atomic_kill --rounds $(ROUNDS)
 
-django-tests: packages venv
+django-tests: test-tools
 	$(PYTHON) -m tests.e2e.databases.atomic_django
 
-apps: compiled
+apps: test-tools compiled
 	$(PYTHON) -m tests.apps $(APPS) $(ARGS)
 
-django-suite: compiled
+django-suite: test-tools compiled
 	$(PYTHON) -m tests.pgwire.django_suite $(MODULES) $(ARGS)
 
-psycopg-suite: venv
+psycopg-suite: test-tools
 	$(PYTHON) -m tests.pgwire.psycopg_suite $(SOURCE)
 
 chaos: MINUTES = 10
-chaos: packages venv
+chaos: packages test-tools
 	$(PYTHON) -m tests.e2e.faults.chaos --minutes $(MINUTES)
 
-leases: venv
+leases: test-tools
 	$(PYTHON) -m tests.e2e.faults.leases $(ARGS)
 
 histories: ROUNDS = 10
-histories: venv
+histories: test-tools
 	$(PYTHON) -m tests.e2e.faults.histories --rounds $(ROUNDS)
 
 # ONLY is a comma-separated list of attacks. EACH=1 runs them one at a time.
-noisy-neighbor: compiled
+noisy-neighbor: test-tools compiled
 	$(PYTHON) -m tests.e2e.noisy_neighbor $(if $(ONLY),--only $(ONLY)) $(if $(EACH),--each) $(ARGS)
 
 # By default, ten minutes of full load follow the rounds.
 failover: MINUTES = 10
-failover: venv
+failover: test-tools
 	$(PYTHON) -m tests.e2e.faults.failover --rounds $(ROUNDS) --minutes $(MINUTES)
 
-drill: packages venv
+drill: packages test-tools
 	$(PYTHON) -m tests.e2e.drill $(ARGS)
 
-soak: venv
+soak: test-tools
 	$(PYTHON) -m tests.e2e.faults.soak --minutes $(MINUTES)
 
 sql-random: COUNT = 100000
-sql-random: venv
+sql-random: test-tools
 	$(PYTHON) -m tests.sql.fuzz --count $(COUNT) $(if $(SEED),--seed $(SEED)) $(ARGS)
 
-sql-suites: venv
+sql-suites: test-tools
 	$(PYTHON) -m tests.sql.suites $(FILES) $(ARGS)
 
-sql-logic: venv
+sql-logic: test-tools
 	$(PYTHON) -m tests.sql.logic $(FILES)
 
-sql-django: venv
+sql-django: test-tools
 	$(PYTHON) -m tests.sql.django_replay $(FILE)
 
 protocol-fuzz: ROUNDS = 100000
-protocol-fuzz: venv
+protocol-fuzz: test-tools
 	FUZZ_ROUNDS=$(ROUNDS) $(PYTHON) -m pytest -vs --timeout=0 tests/pgwire/test_access.py -k malformed
 
-large-dump: compiled
+large-dump: test-tools compiled
 	$(PYTHON) -m tests.pgwire.large_dump $(ARGS)
 
-large-cluster: compiled
+large-cluster: test-tools compiled
 	$(PYTHON) -m tests.e2e.large_cluster $(ARGS)
 
-tpcc: venv
+tpcc: test-tools
 	$(PYTHON) -m tests.sql.tpc.c $(ARGS)
 
-tpch: venv
+tpch: test-tools
 	$(PYTHON) -m tests.sql.tpc.h $(ARGS)
 
-bench: packages compiled
+bench: bench-packages test-tools compiled
 	$(PYTHON) -m benchmarks $(ARGS)
 
-capacity: compiled
+capacity: test-tools compiled
 	$(PYTHON) -m benchmarks.capacity $(ARGS)
 
-coordination: compiled
+coordination: test-tools compiled
 	@sh txstore/bootstrap.sh packages etcd-server zookeeper
 	@rm -rf build/coordination
 	@$(PYTHON) -m pip install --quiet --no-deps --target build/coordination -r benchmarks/coordination/requirements.txt
@@ -230,13 +232,30 @@ reset: venv
 fresh:
 	sh tests/e2e/fresh_root.sh
 
-image: packages venv
-	sh tests/e2e/image_root.sh
+image: packages long-packages test-tools
+	$(PYTEST) tests/e2e/containers $(ARGS)
 
 venv:
-	@sh txstore/bootstrap.sh venv
+	@sh txstore/bootstrap.sh venv requirements.txt
+
+test-tools: venv
+	@sh txstore/bootstrap.sh venv tests/requirements.txt
+	@$(PYTHON) -m nodes install-postgres
+	@$(PYTHON) -m tests.support.programs
+
+PIN := .venv/bin/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --custom-compile-command "make pins"
+pins: venv
+	@$(PYTHON) -m pip install --quiet --disable-pip-version-check uv==0.14.0
+	$(PIN) pyproject.toml --all-extras --output-file requirements.txt $(ARGS)
+	$(PIN) --group test --constraints requirements.txt --output-file tests/requirements.txt $(ARGS)
 
 # Python is checked first, so that nothing is installed on a machine that lacks it.
 packages:
 	@sh txstore/bootstrap.sh python
-	@sh txstore/bootstrap.sh packages $(TEST_PACKAGES)
+	@sh txstore/bootstrap.sh packages $(SYSTEM_PACKAGES)
+
+bench-packages:
+	@sh txstore/bootstrap.sh packages $(BENCH_PACKAGES)
+
+long-packages: bench-packages
+	@sh txstore/bootstrap.sh packages $(CONTAINER_PACKAGES) $(HOSTS_PACKAGES) $(JDBC_PACKAGES)

@@ -108,7 +108,7 @@ def _request(client: Cluster, roll: float, source: int, target: int) -> None:
 def prepare(folder: Path) -> None:
     """Creates Django's database in a new folder."""
     folder.mkdir(parents=True)
-    os.environ.update(TXSTORE_HOME=str(folder), DJANGO_SETTINGS_MODULE="txstore.settings", DATABASE_URL="")
+    os.environ.update(TXSTORE_HOME=str(folder), DJANGO_SETTINGS_MODULE="txstore.settings")
     django.setup()
     call_command("migrate", verbosity=0)
 

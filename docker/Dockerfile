@@ -1,30 +1,23 @@
-# All programs of txstore share this image, and a container's command selects one (docs/how-to/docker.md). tests/support/image.py
-# executes this file without Docker, so use only the instructions that it supports.
-FROM debian:bookworm-slim AS base
+# All programs of txstore share this image, and a container's command selects one (docs/how-to/docker.md).
+FROM docker.io/library/debian:bookworm-slim AS base
 RUN apt-get update && \
-    apt-get install -y --no-install-recommends python3 && \
+    apt-get install -y --no-install-recommends ca-certificates python3 && \
     rm -rf /var/lib/apt/lists/*
 
+# This stage keeps the compiler out of the image.
 FROM base AS build
 RUN apt-get update && \
-    apt-get install -y --no-install-recommends python3-venv
+    apt-get install -y --no-install-recommends gcc python3-dev python3-venv
 WORKDIR /opt/txstore
 COPY requirements.txt ./
-# The runtime requirements are those above the heading "Compiling the nodes".
 RUN python3 -m venv .venv && \
-    sed '/^# Compiling the nodes/,$d' requirements.txt >product.txt && \
-    .venv/bin/python -m pip install --no-cache-dir --disable-pip-version-check -r product.txt && \
-    .venv/bin/python -m pip uninstall -y pip setuptools
-
-# The nodes are compiled in a separate stage, so that the compiler stays out of the image.
-FROM build AS compiled
-RUN apt-get install -y --no-install-recommends gcc python3-dev
-RUN sed '/^# Tests and checks/,$d' requirements.txt >compiling.txt && \
-    .venv/bin/python -m ensurepip && \
-    .venv/bin/python -m pip install --no-cache-dir --no-compile --disable-pip-version-check -r compiling.txt
+    .venv/bin/python -m pip install --no-cache-dir --disable-pip-version-check -r requirements.txt
+COPY manage.py ./
 COPY nodes nodes
 COPY txstore txstore
-RUN .venv/bin/python -m nodes.compile
+RUN .venv/bin/python -m nodes install-postgres && \
+    .venv/bin/python -m nodes.compile && \
+    .venv/bin/python -m pip uninstall -y mypy pip py-rattler setuptools
 
 FROM base AS txstore
 # The data volumes inherit the owner of this directory.
@@ -34,14 +27,14 @@ WORKDIR /opt/txstore
 COPY --from=build /opt/txstore/.venv .venv
 COPY manage.py LICENSE ./
 COPY nodes nodes
-COPY --from=compiled /opt/txstore/build build
+COPY --from=build /opt/txstore/build build
 COPY monitoring monitoring
 COPY txstore txstore
 COPY templates templates
 COPY docs docs
 # compose.yaml makes the root file system read-only, so bytecode cannot be written later.
 RUN .venv/bin/python -m compileall -q -j 0 nodes build monitoring txstore .venv/lib
-ENV PATH=/opt/txstore/.venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
+ENV PATH=/opt/txstore/.venv/bin:/opt/txstore/.venv/postgres/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1 \
     DJANGO_SETTINGS_MODULE=txstore.settings \
     TXSTORE_HOME=/var/lib/txstore \

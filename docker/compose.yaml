@@ -4,7 +4,7 @@
 #   docker compose -f docker/compose.yaml build
 #   docker compose -f docker/compose.yaml up --detach
 #
-# See docs/how-to/docker.md. tests/e2e/deployment/test_docker.py runs every command in this file with its environment.
+# See docs/how-to/docker.md. tests/e2e/containers/ runs this file.
 name: txstore
 
 x-program: &program
@@ -32,7 +32,6 @@ x-node: &node
     interval: 15s
     timeout: 5s
     start_period: 60s
-    start_interval: 1s
 
 x-node-environment: &node-environment
   TXSTORE_NODES_AT: &nodes-at n1:7101,n2:7101,n3:7101
@@ -112,11 +111,11 @@ services:
     depends_on:
       prepare: {condition: service_completed_successfully}
     healthcheck:
-      test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://web:8000/healthz', timeout=4)"]
+      # podman splits each argument of CMD at its spaces, so a shell runs this one.
+      test: [CMD-SHELL, "python -c \"import urllib.request as r; r.urlopen('http://web:8000/healthz', timeout=4)\""]
       interval: 15s
       timeout: 5s
       start_period: 60s
-      start_interval: 1s
 
   sql:
     <<: *front
@@ -127,11 +126,10 @@ services:
     depends_on:
       prepare: {condition: service_completed_successfully}
     healthcheck:
-      test: [CMD, python, -c, "from psycopg import pq; exit(pq.PGconn.ping(b'host=sql port=5433 user=ping connect_timeout=4'))"]
+      test: [CMD, pg_isready, --host=sql, --port=5433, --username=ping, --timeout=4]
       interval: 15s
       timeout: 5s
       start_period: 60s
-      start_interval: 1s
 
   worker:
     <<: *front
@@ -146,7 +144,7 @@ services:
     # The nodes are named so that they stop later. A running task would else wait for them until its timeout.
     depends_on: &after-broker
       prepare: {condition: service_completed_successfully}
-      redis: {condition: service_healthy}
+      redis: {condition: service_started}
       n1: {condition: service_started}
       n2: {condition: service_started}
       n3: {condition: service_started}
@@ -169,7 +167,7 @@ services:
     volumes: ["backups:/var/lib/txstore"]
 
   redis:
-    image: redis:7-bookworm
+    image: docker.io/library/redis:7-bookworm
     user: redis
     command: [redis-server, /run/secrets/redis.conf, --bind, 0.0.0.0]
     read_only: true
@@ -185,11 +183,10 @@ services:
       interval: 15s
       timeout: 5s
       start_period: 30s
-      start_interval: 1s
 
   prometheus:
     <<: *monitoring
-    image: prom/prometheus:v2.53.4
+    image: docker.io/prom/prometheus:v2.53.4
     command: [--config.file=/config/prometheus.yml, --storage.tsdb.path=/prometheus, "--web.listen-address=0.0.0.0:9090"]
     networks: [store, monitoring]
     ports: ["127.0.0.1:9090:9090"]
@@ -199,11 +196,10 @@ services:
       interval: 15s
       timeout: 5s
       start_period: 60s
-      start_interval: 1s
 
   alertmanager:
     <<: *monitoring
-    image: prom/alertmanager:v0.28.1
+    image: docker.io/prom/alertmanager:v0.28.1
     command: [--config.file=/config/alertmanager.yml, --storage.path=/alertmanager, --cluster.listen-address=,
               "--web.listen-address=0.0.0.0:9093"]
     ports: ["127.0.0.1:9093:9093"]
@@ -214,11 +210,10 @@ services:
       interval: 15s
       timeout: 5s
       start_period: 60s
-      start_interval: 1s
 
   grafana:
     <<: *monitoring
-    image: grafana/grafana:11.6.0
+    image: docker.io/grafana/grafana:11.6.0
     environment:
       GF_SECURITY_ADMIN_PASSWORD__FILE: /run/secrets/grafana-password
     ports: ["127.0.0.1:3000:3000"]
@@ -232,7 +227,6 @@ services:
       interval: 15s
       timeout: 5s
       start_period: 60s
-      start_interval: 1s
 
 networks:
   # Only services in this network can reach the nodes or be reached by them.

@@ -33,7 +33,7 @@ certificate() {
 }
 
 issue() {
-    # `issue NAME ROLE USAGE` creates a credential, also in place of a plain secret of txstore 0.3.
+    # `issue NAME ROLE USAGE` creates a credential.
     if [ -z "$renew" ] && grep -qs CERTIFICATE "$folder/$1"; then return; fi
     bundle=$(certificate -CA "$folder/authority.pem" -days 365 -subj "/OU=$2/CN=docker" -addext "extendedKeyUsage=$3" &&
         openssl x509 -in "$folder/authority.pem")
@@ -61,11 +61,3 @@ make redis.conf "requirepass $(cat "$folder/redis-password")
 save \"\"
 appendonly no
 maxmemory 256mb"
-
-if [ -e "$folder/database-url" ]; then
-    cat >&2 <<END
-WARNING: an earlier version kept the users, tokens and rules in PostgreSQL. Only the FIRST start can import them:
-    docker compose -f docker/compose.yaml -f docker/compose.import.yaml up --detach
-Once /readyz has answered 200, delete $folder/database-url. See docs/how-to/upgrading.md.
-END
-fi

@@ -3,6 +3,8 @@
 
 All read `--config FILE`, or else the environment. `check` contacts the node at its address in [nodes] and prints one
 line. It exits with 0 if the node is part of a bootstrapped cluster, and with 1 otherwise.
+
+`python -m nodes install-postgres` installs the PostgreSQL that a node needs (docs/how-to/install.md).
 """
 
 from __future__ import annotations
@@ -39,7 +41,11 @@ def main() -> int:
     recovery = commands.choices["recover"]
     recovery.add_argument("--yes", action="store_true", help="do not ask")
     recovery.add_argument("--skip-values", type=int, default=10_000, help="how many values each sequence skips")
+    installer = commands.add_parser("install-postgres", help="install a node's PostgreSQL, and check that it starts")
+    installer.add_argument("--download", type=Path, metavar="FOLDER", help="only save its packages, for use offline")
     arguments = parser.parse_args()
+    if arguments.command == "install-postgres":
+        return install_postgres(arguments.download)
     if arguments.command == "recover" and arguments.skip_values < 0:
         parser.error("--skip-values must not be negative")
     try:
@@ -53,6 +59,27 @@ def main() -> int:
         return recover(config, not arguments.yes, arguments.skip_values)
     with pid_file_written(arguments.pid_file) if arguments.pid_file else nullcontext():
         return serve(config)
+
+
+def install_postgres(download_folder: Path | None) -> int:
+    """Returns the exit status. It prints nothing if PostgreSQL was there and works."""
+    from nodes.postgres import installation
+    from nodes.postgres.server import PostgresServer
+
+    os.umask(0o022)  # other users run what root installs
+    try:
+        if download_folder:
+            archives = installation.BUILD.download(download_folder)
+            print(f"Saved {len(archives)} packages in {download_folder}")
+        else:
+            installation.install(partial(print, flush=True))
+            PostgresServer().check()
+    except OSError as error:
+        print(f"PostgreSQL is not available: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        return 130
+    return 0
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Implements `make compiled`: copies this package and compiles its busiest modules with mypyc (see `compiled.py`).
+"""`python -m nodes.compile` copies this package and compiles its busiest modules with mypyc (see `compiled.py`).
 
 mypyc cannot compile classes with keyword arguments, so their modules stay interpreted. These include the messages,
 which msgspec already handles in C. Copies from earlier versions are deleted.
@@ -14,6 +14,7 @@ process.
 from __future__ import annotations
 
 import ast
+import compileall
 import fcntl
 import io
 import os
@@ -46,10 +47,11 @@ FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-seman
 def main() -> int:
     output_dir = compiled.output_dir()
     if not output_dir.is_dir():
-        if reason := missing_tool():
+        if reason := obstacle():
             print(f"The nodes stay interpreted, which is slower, because {reason}", file=sys.stderr)
             return 2
         print("Compiling the nodes; this takes a few minutes", flush=True)
+        os.umask(0o022)  # other users may run the nodes
         compiled.BUILD_DIR.mkdir(parents=True, exist_ok=True)
         with Path(f"{compiled.BUILD_DIR}.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
@@ -74,10 +76,11 @@ def _make(output_dir: Path) -> None:
         Path(work_dir, "txstore", "__init__.py").touch()  # the real one would make mypy read the whole client
         _compile(Path(work_dir))
         copy.rename(output_dir)
+    compileall.compile_dir(output_dir, quiet=1)  # the user of the nodes may be unable to save their bytecode
 
 
-def missing_tool() -> str | None:
-    """Says what is missing, and how to install it."""
+def obstacle() -> str | None:
+    """Says why this user cannot compile the nodes, and what to do about it."""
     advice = "On Debian or Ubuntu:  apt-get install gcc python3-dev"
     if not shutil.which("gcc"):
         return f"there is no gcc. {advice}"
@@ -85,7 +88,10 @@ def missing_tool() -> str | None:
     if not Path(headers, "Python.h").is_file():
         return f"there is no Python.h in {headers}. {advice}"
     if not find_spec("mypyc") or not find_spec("setuptools"):
-        return "mypy or setuptools is missing:  pip install -r requirements.txt"
+        return "mypy or setuptools is missing:  pip install 'txstore[server]'"
+    if not os.access(compiled.ROOT, os.W_OK):
+        command = f"cd {compiled.ROOT} && {sys.executable} -m nodes.compile"
+        return f"this user may not write to the installation. Its owner can run:  {command}"
     return None
 
 

@@ -1,4 +1,4 @@
-"""Chooses between this package's sources and the copy that `make compiled` built from them.
+"""Chooses between this package's sources and the copy that `python -m nodes.compile` built from them.
 
 The copy's directory is named by a hash of the sources and the Python version, so an outdated copy is never used. The
 slower sources run if no copy matches, or if TXSTORE_INTERPRETED is set, which debuggers and most tests need.
@@ -13,7 +13,9 @@ from pathlib import Path
 
 SOURCE_DIR = Path(__file__).parent
 ROOT = SOURCE_DIR.parent
-BUILD_DIR = ROOT / "build" / "nodes"
+# Without a checkout, ROOT is site-packages, where `build` is the name of another project.
+BUILD_DIR = (ROOT if (ROOT / "manage.py").is_file() else ROOT / "txstore") / "build" / "nodes"
+SOURCE_SUFFIXES = (".py", ".sql", ".sha256")  # the copy also has the setup and the pins of PostgreSQL
 INTERPRETED = "TXSTORE_INTERPRETED"
 
 
@@ -25,7 +27,8 @@ def shared_sources() -> list[Path]:
 def output_dir() -> Path:
     """Returns the directory of the copy for these sources and this Python. It may not exist."""
     digest = hashlib.sha256(str(sysconfig.get_config_var("EXT_SUFFIX")).encode())
-    for source in sorted([*SOURCE_DIR.rglob("*.py"), *shared_sources()]):
+    sources = [file for file in SOURCE_DIR.rglob("*") if file.suffix in SOURCE_SUFFIXES]
+    for source in sorted([*sources, *shared_sources()]):
         digest.update(f"\0{source.relative_to(ROOT)}\0".encode())
         digest.update(source.read_bytes())
     return BUILD_DIR / digest.hexdigest()[:16]

@@ -18,7 +18,6 @@ from nodes.core.paxos import messages as paxos
 from nodes.core.raft import messages as raft
 from nodes.core.txn import messages as txn
 from txstore.errors import ErrorInfo
-from txstore.protocol.capabilities import Capabilities, fields_of
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_NODE_BYTES
 from txstore.protocol.messages import FromClient, ToClient, TxnRequest, WorkloadRequest, WorkloadResponse
@@ -33,13 +32,16 @@ GATEWAY_CODE = 0xFFFF
 NODE_CODE = 0xFFFE
 
 
-class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=290):
-    """Marks a journal as having the formats of version 0.4.0. Older code does not know the tag, so it refuses the data.
-    Otherwise it would serve a shard that has split."""
+class FormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=299):
+    """Marks a journal as having the formats of 0.5.0. Older code does not know the tag, so it refuses the data."""
 
 
-class PreviousFormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=69):
-    """Marks a journal of version 0.3.0, which this version opens in place."""
+class PreviousFormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=290):
+    """Marks a journal of version 0.4.0, which this version opens in place."""
+
+
+class ObsoleteFormatMarker(msgspec.Struct, array_like=True, frozen=True, tag=69):
+    """Is ignored. A journal that 0.4.0 has taken over from an earlier version may still have this record."""
 
     step: int = 2
 
@@ -328,7 +330,7 @@ NodeMessage = (
 )
 Record = (
     raft.Record | paxos.Record | bootstrap.Record | SegmentBoundaries | LogReset | ReplicaRemoved | FormatMarker
-    | PreviousFormatMarker | RecoveryPoint
+    | PreviousFormatMarker | ObsoleteFormatMarker | RecoveryPoint
 )  # fmt: skip
 
 LOG_MESSAGES: frozenset[type] = frozenset(typing.get_args(raft.Message) + typing.get_args(paxos.Message))
@@ -336,7 +338,6 @@ TAKE_OVERS: frozenset[type] = frozenset((raft.TimeoutNow, paxos.TakeOver))  # "l
 SNAPSHOT_MESSAGES: frozenset[type] = frozenset(typing.get_args(snapshot_transfer.Message))
 CONSISTENCY_MESSAGES: frozenset[type] = frozenset(typing.get_args(consistency_check.Message))
 
-CAPABILITIES = Capabilities(fields_of(NodeMessage), fields_of(FromClient))
 
 peer_codec: Codec[Any] = Codec(list[tuple[int, NodeMessage]])
 request_codec: Codec[Any] = Codec(FromClient)

@@ -1,4 +1,4 @@
-"""The tests of all three tiers (docs/how-to/development.md)."""
+"""The tests of all tiers (docs/how-to/development.md)."""
 
 import atexit
 import gc

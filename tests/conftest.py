@@ -10,11 +10,14 @@ from django.conf import settings
 from django.contrib.auth.hashers import PBKDF2PasswordHasher
 
 from nodes import compiled
+from tests.support import programs
 
 pytest_plugins = [f"tests.support.{name}" for name in ("logs", "fixtures", "postgres", "skips", "tiers")]
 
 compiled.use_sources()  # subprocesses still run the compiled copy if there is one, as they do for a user
 os.environ["TXSTORE_COMPILE"] = "0"  # no `up` of a test makes that copy
+
+programs.put_on_path()
 
 # A shell makes background jobs ignore these signals, and the programs that tests start would inherit that.
 for signum, default in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

@@ -8,7 +8,6 @@ import subprocess
 import sys
 from dataclasses import fields
 from pathlib import Path
-from typing import Any
 
 import pytest
 from django.core.exceptions import ImproperlyConfigured
@@ -29,13 +28,8 @@ def data_dir(tmp_path: Path) -> DataDir:
     return DataDir(tmp_path / "home")
 
 
-def database(data_dir: DataDir, url: str) -> dict[str, Any]:
-    return environment.former_database({"DATABASE_URL": url})
-
-
-@pytest.mark.parametrize("variables", [{}, {"DATABASE_URL": "", "TXSTORE_BROKER_URL": "", "TXSTORE_NOTIFY_URL": ""}])
+@pytest.mark.parametrize("variables", [{}, {"TXSTORE_BROKER_URL": "", "TXSTORE_NOTIFY_URL": ""}])
 def test_the_database_and_the_broker_are_in_the_data_dir_by_default(data_dir, variables):
-    assert environment.former_database(variables) is None
     assert environment.database(data_dir)["NAME"] == data_dir.database_file
     broker = environment.broker(variables, data_dir)
     assert broker["transport_options"]["data_folder_in"] == str(data_dir.broker / "queue")
@@ -48,31 +42,10 @@ def test_several_processes_can_write_to_the_sqlite_file(data_dir):
     assert options["timeout"] >= 20
 
 
-def test_a_database_url_is_parsed(data_dir):
-    found = database(data_dir, "postgres://django:p%40ss@db.example:5433/front?sslmode=require")
-    assert found["ENGINE"] == "django.db.backends.postgresql"
-    assert [found[key] for key in ("USER", "PASSWORD", "HOST", "PORT", "NAME")] == [
-        "django", "p@ss", "db.example", 5433, "front",
-    ]  # fmt: skip
-    assert found["OPTIONS"] == {"connect_timeout": 5, "sslmode": "require", "pool": False}
-
-
-@pytest.mark.parametrize(
-    ("url", "message"),
-    [
-        (f"mysql://django:{SECRET}@h/d", "must have the form postgres://"),
-        (f"sqlite:///{SECRET}", "must have the form"),
-        ("nonsense", "must have the form"),
-        ("postgres://", "must have the form"),
-        ("postgres://h/", "names no database"),
-        (f"postgres://django:{SECRET}@h:port/d", "cannot be read"),
-        (f"postgres://django:{SECRET}@h:99999/d", "cannot be read"),
-        (f"postgres://django:{SECRET}@[h/d", "cannot be read"),
-    ],
-)
-def test_an_invalid_database_url_is_refused_without_showing_its_password(data_dir, url, message):
-    with pytest.raises(ImproperlyConfigured, match=f"DATABASE_URL.*{message}|{message}") as refused:
-        database(data_dir, url)
+@pytest.mark.parametrize("url", [f"amqp://:{SECRET}@h", f"redis://:{SECRET}@h:99999/0", f"redis://:{SECRET}@[h/0"])
+def test_an_invalid_url_is_refused_without_showing_its_password(data_dir, url):
+    with pytest.raises(ImproperlyConfigured, match="TXSTORE_BROKER_URL") as refused:
+        environment.broker({"TXSTORE_BROKER_URL": url}, data_dir)
     assert SECRET not in str(refused.value)
 
 
@@ -96,11 +69,8 @@ def test_an_address_that_cannot_be_posted_to_is_refused(url):
 @pytest.mark.parametrize(
     "wrong",
     [
-        {"DATABASE_URL": "mysql://h/d"},
-        {"DATABASE_URL": f"postgres://django:{SECRET}@127.0.0.1:1/d"},
-        long({"DATABASE_URL": "postgres://127.0.0.1:1/d?pool=true"}),
-        long({"DATABASE_URL": "postgres://127.0.0.1:1/d?no_such_option=1"}),
-        long({"TXSTORE_BROKER_URL": "amqp://h"}),
+        {"TXSTORE_BROKER_URL": f"amqp://:{SECRET}@h"},
+        {"TXSTORE_POSTGRES": "/nowhere"},
         long({"TXSTORE_NOTIFY_URL": "mailto:somebody"}),
     ],
 )
@@ -151,11 +121,11 @@ def test_the_value_is_the_text_of_the_file(tmp_path, name):
 
 
 def test_a_missing_file_and_conflicting_values_are_refused(tmp_path):
-    with pytest.raises(ImproperlyConfigured, match="DATABASE_URL_FILE cannot be read"):
-        with_secret_files({"DATABASE_URL_FILE": str(tmp_path / "nowhere")})
+    with pytest.raises(ImproperlyConfigured, match="TXSTORE_BROKER_URL_FILE cannot be read"):
+        with_secret_files({"TXSTORE_BROKER_URL_FILE": str(tmp_path / "nowhere")})
     (tmp_path / "value").write_text("x")
-    with pytest.raises(ImproperlyConfigured, match="DATABASE_URL_FILE are both set"):
-        with_secret_files({"DATABASE_URL": "x", "DATABASE_URL_FILE": str(tmp_path / "value")})
+    with pytest.raises(ImproperlyConfigured, match="TXSTORE_BROKER_URL_FILE are both set"):
+        with_secret_files({"TXSTORE_BROKER_URL": "x", "TXSTORE_BROKER_URL_FILE": str(tmp_path / "value")})
 
 
 @pytest.mark.parametrize("location", ["backups", "~/backups", "s3:/bucket"])

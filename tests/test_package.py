@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import tomllib
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -16,17 +18,24 @@ from txstore.apps import check_settings
 from txstore.conf import get_cluster
 
 
-def test_each_pin_of_the_product_fits_its_range_and_no_range_lacks_a_pin() -> None:
-    pinned = (ROOT / "requirements.txt").read_text().partition("# The product\n")[2].partition("\n\n")[0]
-    pins = {pin.name: pin for pin in (Requirement(line.partition("#")[0]) for line in pinned.splitlines())}
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    server = {Requirement(text).name: Requirement(text) for text in project["optional-dependencies"]["server"]}
-    assert server.keys() == pins.keys()
-    for wanted in (*server.values(), *map(Requirement, project["dependencies"])):
-        pin = pins[wanted.name]
-        (version,) = pin.specifier
-        assert wanted.specifier.contains(version.version), f"{pin} is outside of {wanted}"
-        assert wanted.extras == pin.extras, wanted.name
+def pins(file: str) -> dict[str, str]:
+    """Maps each package to its version, and asserts that it has a hash."""
+    entries = re.findall(r"^([\w.-]+)==(\S+).*\n(.*)", (ROOT / file).read_text(), re.MULTILINE)
+    assert all("--hash=sha256:" in next_line for _, _, next_line in entries)
+    return {name: version for name, version, _ in entries}
+
+
+def test_the_pins_fit_pyproject_and_those_of_the_product_have_no_test_tools() -> None:
+    pyproject = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    project = pyproject["project"]
+    product = pins("requirements.txt")
+    tools = pins("tests/requirements.txt")
+    for wanted in map(Requirement, chain(project["dependencies"], *project["optional-dependencies"].values())):
+        assert wanted.specifier.contains(product[wanted.name]), f"run `make pins` for {wanted}"
+    for wanted in map(Requirement, pyproject["dependency-groups"]["test"]):
+        assert wanted.specifier.contains(tools[wanted.name]), f"run `make pins` for {wanted}"
+        assert wanted.name not in product
+    assert [name for name in product.keys() & tools.keys() if product[name] != tools[name]] == []
 
 
 @pytest.fixture

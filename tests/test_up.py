@@ -96,16 +96,6 @@ def test_a_new_data_dir_has_private_and_stable_secrets(data_dir):
     assert [file.read_text() for file in files] == before
 
 
-def test_the_plain_secrets_of_an_old_data_dir_become_certificates(data_dir):
-    create(data_dir)
-    data_dir.authority_file.unlink()
-    files = [data_dir.credential_file(role) for role in ("node", "client", "operator")]
-    for file in files:
-        file.write_text("a secret of txstore 0.3")
-    create(data_dir)
-    assert all(file.read_text().endswith(data_dir.ca_file.read_text()) for file in files)
-
-
 def test_a_running_up_renews_the_certificate_that_is_due(data_dir, monkeypatch):
     create(data_dir)
     data_dir.node_secret_file.write_text(data_dir.authority().issue(Subject("node"), timedelta(days=100)))

@@ -90,7 +90,6 @@ TEMPLATES = [
 ]
 
 DATABASES = {"default": environment.database(DATA_DIR)}
-FORMER_DATABASE = environment.former_database(ENVIRONMENT)
 if HOST_NODE:
     SESSION_ENGINE = "txstore.server.state.sessions"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

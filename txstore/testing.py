@@ -16,7 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 TOPOLOGY = {"TXSTORE_NODES": "1", "TXSTORE_REPLICAS": "1", "TXSTORE_SHARDS": "2", "TXSTORE_METRICS_PORT": "0"}
 PORTS = ("TXSTORE_SQL_PORT", "TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT")
 # The cluster must not inherit the caller's database, broker, backups or cluster.
-_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "TXSTORE_POSTGRES", "TXSTORE_INTERPRETED")
+_INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "XDG_CACHE_HOME", "TXSTORE_POSTGRES", "TXSTORE_INTERPRETED")
 
 
 @contextmanager
@@ -48,10 +48,7 @@ def _wait_until_ready(lines: Iterable[str]) -> None:
         output.append(line)
         if line.startswith("txstore is ready"):
             return
-        if " ended with " in line:
-            output.append(Path(line.rpartition(" its log is ")[2].strip()).read_text()[-2_000:])
-            break
-    raise ImproperlyConfigured(f"The temporary cluster did not start:\n{''.join(output[-20:])}")
+    raise ImproperlyConfigured(f"The temporary cluster did not start:\n{''.join(output)}")
 
 
 def _free_ports(count: int) -> list[str]:

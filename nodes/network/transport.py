@@ -29,7 +29,6 @@ from typing import Any
 from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, ThrottledLog, refuse_all
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
 from txstore.errors import AuthenticationFailed
-from txstore.protocol.capabilities import Capabilities, FieldCounts
 from txstore.protocol.credentials import NODE, Bundle, Certificate, Credential
 from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION
 from txstore.protocol.handshake import (
@@ -78,7 +77,6 @@ class Transport(ConnectionOwner):
         on_client_lost: Callable[[Connection], None],
         log: logging.Logger,
         decode_client: Callable[[bytes], Any] | None = None,
-        capabilities: Capabilities | None = None,
         limits: ConnectionLimits | None = None,
         rng: random.Random | None = None,
     ) -> None:
@@ -90,9 +88,9 @@ class Transport(ConnectionOwner):
         self.on_rebuilt: Callable[[], None] = lambda: None  # a peer's cluster was rebuilt from this node's
         self.sent_bytes = self.received_bytes = 0
         self._node, self._listen = node, listen
-        self.other_versions: dict[int, FieldCounts] = {}  # the capabilities of each peer where it differs from ours
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
-        self._credential, self._check_revocation, self._capabilities = credential, check_revocation, capabilities
+        self._credential = credential
+        self._check_revocation = check_revocation
         self._cluster_id, self._incarnation = cluster_id, incarnation
         self._decode, self._decode_client = decode, decode_client or decode
         self._on_peer_message, self._on_peer_up, self._on_peer_lost = on_peer_message, on_peer_up, on_peer_lost
@@ -197,7 +195,7 @@ class Transport(ConnectionOwner):
     def introduction(self, connection: Connection) -> Introduction:
         incarnation = self._incarnation if connection.certificate.role == NODE else b""
         is_renewal = connection.dialled_node in self._outgoing
-        return Introduction(WIRE_VERSION, self._node, self._cluster_id(), incarnation, self._capabilities, is_renewal)
+        return Introduction(WIRE_VERSION, self._node, self._cluster_id(), incarnation, is_renewal)
 
     def on_connected(self, connection: Connection) -> None:
         self._connections[connection] = None
@@ -243,9 +241,6 @@ class Transport(ConnectionOwner):
             self._clients_of[connection.certificate.user] += 1
             connection.deliver_to(self._decode_client, partial(self._on_client_message, connection), MAX_CLIENT_BYTES)
         elif connection.dialled_node:
-            self.other_versions.pop(peer.node, None)
-            if peer.capabilities is not None and peer.capabilities != self._capabilities:
-                self.other_versions[peer.node] = peer.capabilities.from_nodes
             self._on_dialled(connection, peer.node)
         else:
             self._on_accepted(connection, peer.node, peer.is_renewal)

@@ -14,8 +14,8 @@ UNION ALL SELECT name, coalesce((SELECT pg_collation_actual_version(oid) FROM pg
 FROM (VALUES ('icu', 'i'), ('libc', 'c')) AS providers (name, code)"""
 
 _INSTALL = (
-    "Install a complete build on each node, and restart it: postgresql-18 (Debian) or postgresql=18 (conda-forge). See"
-    " docs/how-to/deploying.md"
+    "Install a complete build on each node, and restart it: txstore installs one unless TXSTORE_POSTGRES is set. See"
+    " docs/how-to/install.md"
 )
 _LACKS = re.compile(r'extension ".*" is not available|ICU is not supported in this build')
 _NO_LOCALE = re.compile(r'LC_\w+ "[^"]*"|ICU is not supported')

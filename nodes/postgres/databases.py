@@ -12,7 +12,7 @@ from nodes.core.engine import Evaluator
 from nodes.postgres.connection import FIRST_USER_ID, quote_literal
 from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database
-from nodes.sql.ddl.legacy import upgrade_entry
+from nodes.sql.ddl.scripts import with_loadable_script
 from nodes.sql.privileges import Roles, past_catalog
 from nodes.sql.schema import SHARED_KINDS, CatalogLayer, Change, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest
@@ -39,7 +39,7 @@ class DatabaseCatalog:
             self.revision = object()
         for name, table in tables.items():
             if (old := self._stored.get(name)) is not table and old != table:  # a layer is decoded again and again
-                self.entries.put(upgrade_entry(table))
+                self.entries.put(with_loadable_script(table))
                 self.revision = object()
         self._stored = tables
 
@@ -87,7 +87,9 @@ class Catalogs:
 
     def whole(self, layer: CatalogLayer) -> Catalog:
         """Returns the entries of all databases."""
-        return Catalog(self._version, map(upgrade_entry, self._with_layer(list(self._committed), layer).values()))
+        return Catalog(
+            self._version, map(with_loadable_script, self._with_layer(list(self._committed), layer).values())
+        )
 
     def _with_layer(self, groups: list[str], layer: CatalogLayer) -> dict[str, TableDef]:
         change = msgspec.msgpack.decode(layer.change, type=Change) if layer.version else Change(0)

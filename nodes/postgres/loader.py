@@ -14,13 +14,13 @@ from typing import NamedTuple
 from nodes.postgres.connection import PostgresConnection, Result, quote_literal
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.sql.catalog import Catalog, closure
-from nodes.sql.ddl.legacy import may_be_unreadable
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.routines import has_triggers
 from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TableDef, quote
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import datetimes, types
+from nodes.sql.values.types import may_be_unreadable
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.requests import TimeSettings, Value
 from txstore.protocol.roles import ADMIN
@@ -289,7 +289,7 @@ def assign_hidden_keys(table: TableDef, found: list[FetchedRow], prefix: bytes) 
         each.row[table.primary_key[0]] = prefix + at.to_bytes(3, "big")
 
 
-# -- rows that PostgreSQL cannot take even without its rules, from early builds of 0.3.0 (docs/how-to/upgrading.md)
+# -- rows that PostgreSQL cannot take even without its rules
 
 DATA_CORRUPTED = "XX001"
 MAX_SHOWN_COLUMNS = 4  # of a row without a key
@@ -303,7 +303,7 @@ def report_damage(database: EmbeddedDatabase, table: TableDef, rows: Sequence[Ro
         rows = rows[:half] if _error_of(database, table, rows[:half]) else rows[half:]
     if rows and (error := _error_of(database, table, rows)):
         message = f"the table {table.sql_name} has a damaged row where {_condition(table, rows[0])} ({error})"
-        message += f"; the statement had no effect. {_remedy(table, error)}; see docs/how-to/upgrading.md"
+        message += f"; the statement had no effect. {_remedy(table, error)}"
         raise BadRequest(message, sqlstate=DATA_CORRUPTED, detail={"table": table.name})
 
 

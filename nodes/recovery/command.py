@@ -21,6 +21,7 @@ from nodes.recovery import files
 from nodes.recovery.survivor import Survivor, Unrecoverable
 from nodes.runtime.config import Config
 from nodes.runtime.node import open_store
+from nodes.runtime.upgrade import DataTooOld, check_upgradable
 from nodes.storage.files import FileSystem
 from nodes.storage.stores import SqliteStores
 from txstore.errors import AuthenticationFailed, Corrupt, ReplicaStopped, StoreError
@@ -56,6 +57,8 @@ class Recovery:
             self._recover()
         except Refused as error:
             return _fail(f"{error} Nothing was changed.")
+        except DataTooOld:
+            return _fail(f"The data of {self._name} is too old, and is unchanged: use the version that wrote it.")
         except (Unrecoverable, Corrupt, ReplicaStopped) as error:
             return _fail(f"The cluster cannot be rebuilt from {self._name}: {error}. Nothing was changed. {USE_BACKUP}")
         except (OSError, StoreError, apsw.Error) as error:
@@ -77,6 +80,7 @@ class Recovery:
         local = {type(record): record for record in records.pop(NODE_CODE, [])}
         if Bootstrapped not in local:
             raise Unrecoverable("it has no data of a cluster")
+        check_upgradable(local, data / files.REBUILDING / "engines")
         identity: ClusterIdentity = local[ClusterIdentity]
         with closing(SqliteStores(data / files.REBUILDING / "engines", open_store)) as stores:
             survivor = Survivor(self._config.node, identity, local.get(RecoveryPoint, RecoveryPoint()), records, stores)

@@ -286,11 +286,11 @@ class Survivor:
 def _advance_sequence(engine: SqliteEngine, sequence: TableDef, drawn: list[list[int]], skipped: int, ts: int) -> None:
     """Commits the furthest known state, plus `skipped` values but at most a hundredth of those that are left."""
     current = rewind.current_rows(engine, sequence)
-    state = sequences.from_row(sequence, current[0][2:]) if current else sequences.initial(sequence)
-    for later in (sequences.from_row(sequence, row[1:]) for row in drawn):
+    state = sequences.from_row(current[0][2:]) if current else sequences.initial(sequence)
+    for later in (sequences.from_row(row[1:]) for row in drawn):
         state = sequences.after(sequence, state, max(0, sequences.distance(sequence, state, later)))
     left = sequences.distance(sequence, state, sequences.after(sequence, state, 1 << 64))
-    row = [sequence.id, *sequences.to_row(sequence, sequences.after(sequence, state, min(skipped, left // 100)))]
+    row = [sequence.id, *sequences.to_row(sequences.after(sequence, state, min(skipped, left // 100)))]
     engine.begin()
     engine.install([Image(sequence.id, row[:1] if current else None, current[0][0] if current else 0, row)], ts)
     engine.set_watermarks(replace(engine.watermarks, largest_ts=ts))

@@ -58,9 +58,6 @@ class FanOutHost(Protocol):
 
     def is_connected(self, peer: int) -> bool: ...
 
-    def peer_supports(self, peer: int, query: Any) -> bool:
-        """Returns False if the peer runs a version that does not know the request."""
-
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None: ...
 
     def clock_ms(self) -> int: ...
@@ -307,7 +304,7 @@ class FanOut:
         self._request_count += 1
         request_id = self._request_count
         message, me = query(request_id), self._host.node_id
-        peers = [node for node in self._nodes() if node != me and self._host.peer_supports(node, message)]
+        peers = [node for node in self._nodes() if node != me]
         self._pending[request_id] = ({me: local}, callback, self._host.clock_ms(), peers)
         for node in peers:
             self._host.send_to_node(node, message)

@@ -3,7 +3,7 @@
     {"node": 1, "cluster_id": "9f…", "boot": 3, "ready": true, "clock_ms": 17…,
      "waiting": [[4, "127.0.0.1:7104", "5c…"]], "leaving": [[2, 4]], "gone": [],
      "nodes": [{"node": 1, "name": "n1", "address": "127.0.0.1:7101", "up": true, "error": "", "since_ms": 17…,
-                "version": "0.4.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0,
+                "version": "0.5.0", "boot": 3, "ready": true, "free_bytes": 123, "refusal": "", "clock_ahead_ms": 0,
                 "postgres": {"icu": "153.128.46", "libc": "2.36", "extensions": "citext hstore"}}],
      "groups": [{"group": "s1", "kind": "shard", "leader": 2, "epoch": 7, "members": [2, 3, 1], "learners": [],
                  "compared_ago_ms": 4000, "whole_compared_ago_ms": 24000, "retired": false,

@@ -37,10 +37,8 @@ from nodes.core.engine import Store
 from nodes.core.membership import ClusterMembership, Members, descriptor_of
 from nodes.core.replicated_log import TICK_MS
 from nodes.messages import (
-    CAPABILITIES,
     NODE_CODE,
     FormatMarker,
-    PreviousFormatMarker,
     RecoveryPoint,
     SegmentBoundaries,
     SegmentBoundary,
@@ -64,6 +62,7 @@ from nodes.runtime.config import INSTALLING, REBUILT, Config, ConfigError
 from nodes.runtime.revocations import Revocations
 from nodes.runtime.system import SystemEnvironment
 from nodes.runtime.ticker import Ticker
+from nodes.runtime.upgrade import DataTooOld, check_upgradable
 from nodes.storage.journal import Journal
 from nodes.storage.reserve import DiskReserve
 from nodes.storage.sqlite.decisions import SqliteDecisions
@@ -71,7 +70,6 @@ from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.stores import SqliteStores
 from nodes.workers.fork_server import ForkServer
 from txstore.errors import Corrupt, ReplicaStopped, Unavailable
-from txstore.protocol.capabilities import is_supported
 from txstore.protocol.messages import NodeList
 from txstore.protocol.samples import Sample
 from txstore.version import VERSION
@@ -82,10 +80,6 @@ REMOVED = "was removed from its cluster: it exits, and its data is no longer nee
 SHUT_OUT = (
     "is shut out, because its cluster was rebuilt from another node with `recover`. Its data may have transactions "
     "that were lost then. To use this host again, let it join with an empty data directory"
-)
-DATA_TOO_OLD = (
-    "the data has the format of txstore 0.2.0, which this version cannot open: start the version of txstore that "
-    "wrote it, and convert the data as docs/how-to/upgrading.md describes"
 )
 TICKS_PER_SECOND = 1000 // TICK_MS
 DISK_TICKS = 5
@@ -165,8 +159,7 @@ class Node:
         if Incarnation not in local:
             new += [Incarnation(secrets.token_bytes(16)), FormatMarker()]
         elif FormatMarker not in local:
-            if PreviousFormatMarker not in local:
-                raise Corrupt(DATA_TOO_OLD)
+            check_upgradable(local, self.config.data / "engines")
             new.append(FormatMarker())
         new.append(BootCount(local[BootCount].count + 1 if BootCount in local else 1))
         local.update({type(record): record for record in new})
@@ -230,7 +223,6 @@ class Node:
             incarnation=self._incarnation,
             decode=peer_codec.decode,
             decode_client=request_codec.decode,
-            capabilities=CAPABILITIES,
             on_peer_message=self._on_peer_message,
             on_peer_up=self._on_peer_up,
             on_peer_lost=self._on_peer_lost,
@@ -269,9 +261,6 @@ class Node:
     # -- the driver's Network interface
 
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
-        fields = self._transport.other_versions.get(peer)
-        if fields is not None:
-            items = [item for item in items if item[1].__struct_config__.tag in fields]
         if self._transport.is_connected(peer):
             for payload in payloads(items):
                 self._transport.send(peer, payload)
@@ -392,9 +381,6 @@ class Node:
     def is_connected(self, peer: int) -> bool:
         return self._transport.is_connected(peer)
 
-    def peer_supports(self, peer: int, request: Any) -> bool:
-        return is_supported(self._transport.other_versions.get(peer, CAPABILITIES.from_nodes), request)
-
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         self._loop.call_later(seconds, callback)
 
@@ -484,6 +470,6 @@ def serve(config: Config) -> int:
                 return await node.run()
 
             return runner.run(run())
-    except (ConfigError, Corrupt, ReplicaStopped, Unavailable, OSError, apsw.Error) as error:
+    except (ConfigError, Corrupt, DataTooOld, ReplicaStopped, Unavailable, OSError, apsw.Error) as error:
         log.critical("n%d cannot start: %s", config.node, error)
         return 2 if isinstance(error, ConfigError) else 74

@@ -25,7 +25,7 @@ from txstore.protocol.requests import Column, Value
 PAGE_BYTES = 2 << 20
 FIRST_PHASE, UPSERT_PHASE = "a", "b"  # order the streams that an entry has within one commit
 
-_POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab]|[0-9]{1,4})_([A-Za-z0-9_-]+))?", re.ASCII)
+_POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab])_([A-Za-z0-9_-]+))?", re.ASCII)
 _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
 _decode_rows = msgspec.msgpack.Decoder(list[schema.ShardRows]).decode
 
@@ -49,9 +49,6 @@ def read_position(text: str) -> FeedPosition | None:
     """Returns None if the text does not look like a position. Raises BadRequest for a garbled one."""
     if (found := _POSITION.fullmatch(text)) is None:
         return None
-    if found[3] and found[3].isdigit():
-        message = "the position lies within a transaction, whose changes txstore 0.3.0 sent in another order"
-        raise BadRequest(f"{message}: continue after {found[1]}_{found[2]}, which repeats it", sqlstate="22023")
     try:
         key = msgspec.msgpack.decode(base64.urlsafe_b64decode(f"{found[4]}=="), type=list) if found[4] else []
     except (ValueError, TypeError, OverflowError, RecursionError):

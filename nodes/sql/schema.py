@@ -224,10 +224,10 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     """Describes an entry of the catalog. `primary_key` and `shard_by` hold positions in `columns`, in key order.
 
     `name` is unique, and has the schema in front unless that is `public`. Statements mention the entry as `short_name`.
-    `script` creates it in PostgreSQL as `sql_name`, after the entries that it `depends_on`. An entry without a
-    `sql_name` was written by version 0.2.0. Its rows are complete from the version `complete_at` on. An entry with a
-    `job_id` is still being filled for a schema change, and only that change knows it. A table gets a new `id` when it
-    is emptied or copied, and then has its `first_id` too. Only a shard's own copy has `gaps` (sqlite/layout.py).
+    `script` creates it in PostgreSQL as `sql_name`, after the entries that it `depends_on`. Its rows are complete from
+    the version `complete_at` on. An entry with a `job_id` is still being filled for a schema change, and only that
+    change knows it. A table gets a new `id` when it is emptied or copied, and then has its `first_id` too.
+    Only a shard's own copy has `gaps` (sqlite/layout.py).
     """
 
     id: int

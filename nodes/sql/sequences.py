@@ -1,7 +1,7 @@
 """Computes with the state of a sequence, and writes the SQL for the row that keeps it.
 
 The row has what PostgreSQL keeps: the last value, and whether it was given out. So it stays valid when the sequence is
-altered. The row of a sequence from version 0.3.0 has only the next value, until the sequence is restarted.
+altered.
 """
 
 from __future__ import annotations
@@ -66,32 +66,18 @@ def _end(sequence: TableDef) -> int:
 # -- the row
 
 
-def keeps_only_next(sequence: TableDef) -> bool:
-    return len(sequence.columns) < len(COLUMNS)
-
-
-def to_row(sequence: TableDef, state: SequenceState) -> list[int]:
+def to_row(state: SequenceState) -> list[int]:
     """Returns the values of the columns after the key."""
-    if not keeps_only_next(sequence):
-        return [state.last_value, int(state.is_called)]
-    return [min(max(state.last_value + definition_of(sequence).increment * state.is_called, -(1 << 63)), (1 << 63) - 1)]
+    return [state.last_value, int(state.is_called)]
 
 
-def from_row(sequence: TableDef, row: Sequence[int]) -> SequenceState:
-    if not keeps_only_next(sequence):
-        return SequenceState(row[0], bool(row[1]))
-    definition = definition_of(sequence)
-    if row[0] != definition.first and definition.min_value <= row[0] - definition.increment <= definition.max_value:
-        return SequenceState(row[0] - definition.increment, True)
-    clamped = min(max(row[0], definition.min_value), definition.max_value)
-    return SequenceState(clamped, clamped != row[0])
+def from_row(row: Sequence[int]) -> SequenceState:
+    return SequenceState(row[0], bool(row[1]))
 
 
 def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:
     """Does to the row what `after` computes."""
     increment = definition_of(sequence).increment
-    if keeps_only_next(sequence):
-        return SequenceUpdate('"next" = pg_int8("next" + ?2)', [count * increment])
     steps = "max(0, min(?2 - 1 + is_called, (?4 - last_value) / ?3))"  # an overflow gives a large float, which loses
     assignments = f"last_value = last_value + ?3 * {steps}, is_called = 1"
     return SequenceUpdate(assignments, [count, increment, _end(sequence)], "?2 > 0")
@@ -99,10 +85,8 @@ def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:
 
 def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) -> SequenceUpdate:
     behind = "<" if definition_of(sequence).increment > 0 else ">"
-    if keeps_only_next(sequence):
-        return SequenceUpdate('"next" = ?2', to_row(sequence, state), f'"next" {behind} ?2' if only_ahead else "1")
     condition = f"last_value {behind} ?2 OR last_value = ?2 AND NOT is_called" if only_ahead else "1"
-    return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(sequence, state), condition)
+    return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(state), condition)
 
 
 def shard_of(sequence: TableDef, shards: ShardMap) -> str:
@@ -118,7 +102,7 @@ def fragments_of(sequence: TableDef, update: SequenceUpdate) -> list[Fragment]:
     """The fragments create the row if it is missing, read it, and update it."""
     name, tables, locks = sequence.physical, [(sequence.id, sequence.version)], locks_of(sequence)
     columns = ", ".join([each.sql for each in sequence.columns[1:]])
-    row = [sequence.id, *to_row(sequence, initial(sequence))]
+    row = [sequence.id, *to_row(initial(sequence))]
     params_sql = placeholders(len(row), 1, 0)[1:-1]
     create = f'INSERT INTO {name} ("one", {columns}) SELECT {params_sql} WHERE NOT EXISTS (SELECT 1 FROM {name})'
     head = f"UPDATE {name} SET {update.assignments}"

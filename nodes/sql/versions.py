@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from nodes.sql import sequences
-from nodes.sql.ddl.legacy import upgrade_entry
+from nodes.sql.ddl.scripts import with_loadable_script
 from nodes.sql.schema import BOOLEAN, SEQUENCE, TABLE, DatabaseDef, IndexDef, SequenceState, TableDef
 from nodes.sql.values import types
 from txstore.protocol.requests import SchemaObject
@@ -15,7 +15,7 @@ from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColum
 
 
 def schema_object(stored: TableDef) -> SchemaObject:
-    entry = upgrade_entry(stored)
+    entry = with_loadable_script(stored)
     kind = "primary key" if isinstance(entry.detail, IndexDef) and entry.detail.is_primary else entry.kind
     has_shard_key = entry.kind == TABLE and not entry.has_hidden_key
     shard_by = [entry.columns[at].name for at in entry.shard_by] if has_shard_key else []
@@ -63,7 +63,7 @@ class RowConverter:
 
     def _texts(self, row: list[Any]) -> list[str | None]:
         if self._entry.kind == SEQUENCE:
-            return _sequence_texts(sequences.from_row(self._entry, row[1:]))
+            return _sequence_texts(sequences.from_row(row[1:]))
         return [None if each is None else write(each) for write, each in zip(self._printers, row, strict=True)]
 
 

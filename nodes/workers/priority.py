@@ -12,6 +12,8 @@ from pathlib import Path
 
 import psutil
 
+from nodes.pidfd import pidfd_open, pidfd_send_signal
+
 NICENESS = 5  # of workers and the embedded PostgreSQL, so that they leave the node a good share of the CPU
 SESSION_NICENESS = 10  # a session competes with all of the node's processes together
 MAX_NICENESS = 19
@@ -78,7 +80,7 @@ class PostgresBackend(ProcessHandle):
 
     def __init__(self, pid: int) -> None:
         super().__init__(pid)
-        self._handle = os.pidfd_open(pid)  # unlike the pid, this never comes to mean another process
+        self._handle = pidfd_open(pid)  # unlike the pid, this never comes to mean another process
 
     def abandon(self, loop: asyncio.AbstractEventLoop) -> None:
         """Kills the process unless it ends soon. Call it once."""
@@ -94,5 +96,5 @@ class PostgresBackend(ProcessHandle):
             loop.call_later(POLL_INTERVAL_S, self._poll, loop, seconds, cpu_s - self.cpu_delta_s())
             return
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._handle, signal.SIGKILL)
+            pidfd_send_signal(self._handle, signal.SIGKILL)
         os.close(self._handle)

@@ -18,8 +18,11 @@ debootstrap --variant=minbase ${2:+--include="$2"} bookworm "$root" >"$log" 2>&1
 }
 echo force-unsafe-io >"$root/etc/dpkg/dpkg.cfg.d/no-sync"  # as in the image debian:bookworm-slim
 cp /etc/resolv.conf "$root/etc/resolv.conf"
-mkdir -p "$root/etc/ssl/certs"
-cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/ca-certificates.crt"
+rm -f "$root"/var/cache/apt/archives/*.deb
+# A mirror may have a private authority. The package ca-certificates takes it from the second folder.
+for folder in etc/ssl/certs usr/local/share/ca-certificates; do
+    install -D -m 644 /etc/ssl/certs/ca-certificates.crt "$root/$folder/ca-certificates.crt"
+done
 rm "$root/etc/apt/sources.list"
 for settings in /etc/pip.conf /etc/apt/sources.list /etc/apt/sources.list.d /etc/apt/apt.conf.d; do
     [ ! -e "$settings" ] || cp -r "$settings" "$root$(dirname "$settings")/"

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Tests the installation in a new Debian root that has only make. Each missing package must be named, with exit code 2
-# and no changes. Once they are installed, `make up` and `make test` must work.
+# and no changes. Once they are installed, `make up`, the tour and `make test` must work for an ordinary user.
 #
 #   fresh_root.sh [TARGET...]    make targets to run at the end instead of `test`
 set -eu
@@ -17,8 +17,8 @@ leave() {
 }
 trap leave EXIT
 
-# `inside COMMAND` runs a command in the root, with only this machine's settings for the mirrors. It avoids chroot,
-# which forbids the user namespaces that the tests' sandboxes need. The mounts disappear when the command ends.
+# `inside COMMAND` runs a command in the root, with only this machine's settings for the mirrors. The mounts
+# disappear when the command ends.
 inside() {
     unshare --mount sh -euc '
         mount --bind "$0" "$0"
@@ -28,9 +28,10 @@ inside() {
         mkdir -p .outside
         pivot_root . .outside
         umount -l /.outside
-        exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 \
-            PIP_CERT=/etc/ssl/certs/ca-certificates.crt sh -c "cd /srv/txstore && $1"' "$root" "$1"
+        exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8 sh -c "cd /srv/txstore && $1"' "$root" "$1"
 }
+
+as_user() { inside "exec setpriv --reuid ada --regid ada --clear-groups --reset-env $1"; }
 
 step() { printf '\n== %s\n' "$1"; }
 
@@ -38,7 +39,7 @@ step() { printf '\n== %s\n' "$1"; }
 refuses() {
     step "$1 names: $2"
     status=0
-    inside "$1" >"$output" 2>&1 || status=$?
+    as_user "$1" >"$output" 2>&1 || status=$?
     cat "$output"
     [ "$status" = 2 ] && grep -qF -- "$2" "$output" && [ ! -e "$root/srv/txstore/.venv" ] || {
         echo "FAILED: exit $status" >&2
@@ -47,10 +48,11 @@ refuses() {
 }
 
 step "debootstrap"
-sh "$checkout/tests/e2e/debian_root.sh" "$root" make,ca-certificates
+sh "$checkout/tests/e2e/debian_root.sh" "$root" make
 mkdir -p "$root/dev/shm" "$root/srv/txstore"
-tar -C "$checkout" --exclude=./.venv --exclude=./var --exclude=./.git --exclude=__pycache__ --exclude='.*_cache' -cf - . |
-    tar -C "$root/srv/txstore" --no-same-owner -xf -
+tar -C "$checkout" --exclude=./.venv --exclude=./var --exclude=./.git --exclude=./build --exclude=__pycache__ \
+    --exclude='.*_cache' -cf - . | tar -C "$root/srv/txstore" --no-same-owner -xf -
+inside "useradd --create-home ada && chown -R ada: ."
 
 refuses "make up" "apt-get install python3 python3-venv"
 refuses "make test" "apt-get install python3 python3-venv"
@@ -59,23 +61,22 @@ inside "apt-get update -qq && apt-get install -y -qq --no-install-recommends pyt
 refuses "make up" "apt-get install python3-venv"
 step "python3-venv"
 inside "apt-get install -y -qq --no-install-recommends python3-venv" >/dev/null 2>&1
-refuses "setpriv --reuid 65534 --regid 65534 --clear-groups make test" "sudo apt-get install --no-install-recommends"
+refuses "make test-system" "sudo apt-get install --no-install-recommends"
 
 step "make up"
-inside "TXSTORE_COMPILE=0 exec make up" >"$output" 2>&1 &
-for _ in $(seq 240); do
-    sleep 1
-    ! grep -q "txstore is ready" "$output" || break
-done
+as_user "make up" >"$output" 2>&1 &
+while kill -0 $! && ! grep -q "txstore is ready" "$output"; do sleep 1; done
+cat "$output"
+step "the tour, pgcrypto and migrate"
+as_user ".venv/bin/python -m tests.e2e.fresh_tour"
 kill -INT "$(cat "$root/srv/txstore/var/up.pid")" || true
 wait
 # Another process may soon reuse the pid.
 rm -f "$root/srv/txstore/var/up.pid"
-cat "$output"
-grep -q "txstore is ready" "$output" && grep -q "txstore has ended" "$output"
+grep -q "txstore has ended" "$output"
 
 for target in "${@:-test}"; do
     step "make $target"
-    inside "make $target"
+    as_user "make $target"
 done
 step "All of it works in a fresh Debian root."

@@ -116,7 +116,6 @@ CREATE CONSTRAINT TRIGGER late AFTER INSERT ON loud INITIALLY DEFERRED FOR EACH 
 FIELDS = ("severity", "sqlstate", "message_primary", "message_detail", "message_hint", "schema_name", "context")
 
 
-@pytest.mark.long
 def test_sessions_get_the_answers_of_postgresql(server):
     with reference() as database:  # only version 18 fires a deferred trigger as the role that has caused it
         assert not (found := differences(server, database, SCRIPT)), found
@@ -147,7 +146,6 @@ def test_only_the_last_run_sends_notices_and_errors(connection, database):
         assert messages(connection) == messages(theirs)
 
 
-@pytest.mark.long
 def test_a_copy_is_one_statement_for_triggers(connection):
     def copy(data):
         with connection.cursor().copy("COPY copied FROM STDIN") as stream:

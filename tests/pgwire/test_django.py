@@ -9,12 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import postgres
+from tests.support import postgres, programs
 from tests.support.cluster import ROOT
 from tests.support.sql_server import SqlServer
 from txstore.protocol.applications import sql_user_right
-
-pytestmark = pytest.mark.long
 
 CASES = "tests.pgwire.shop.cases"
 PROGRAM = """
@@ -68,6 +66,11 @@ def test_django_migrates_inspects_and_dumps(server: SqlServer, connection) -> No
     assert '"codename": "add_line"' in run(*manage, "dumpdata", "auth.permission")
 
 
+def test_the_orm_passes_the_tests_of_the_shop(server: SqlServer) -> None:
+    assert "Ran 10 tests" in run(server, "shop", sys.executable, "-m", "django", "test", CASES, "--noinput")
+
+
+@pytest.mark.long
 def test_the_test_databases_are_cloned_kept_and_dropped(server: SqlServer, connection) -> None:
     test = (server, "kept", sys.executable, "-m", "django", "test", CASES, "--noinput", "--parallel=2", "-v2")
     databases = "SELECT count(*) FROM pg_database WHERE datname LIKE 'test_kept%'"
@@ -79,14 +82,12 @@ def test_the_test_databases_are_cloned_kept_and_dropped(server: SqlServer, conne
 
 
 @pytest.fixture(scope="module")
-def newer_python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def newer_python() -> Path:
     """Django 6 needs Python 3.12."""
-    prefix = tmp_path_factory.mktemp("conda") / "python"
-    options = ["--quiet", "--yes", "--prefix", prefix, "--override-channels", "-c", "conda-forge"]
-    subprocess.run(["micromamba", "create", *options, "python=3.12", "pip"], check=True)
-    return prefix / "bin" / "python"
+    return programs.installed("python3.12", "python=3.12", "pip") / "python"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("version", ["6.0", "6.1"])
 def test_django_6_works_without_the_library_and_with_it(server, connection, newer_python, tmp_path, version) -> None:
     python, database = tmp_path / "venv" / "bin" / "python", f"django {version}"

@@ -9,12 +9,10 @@ import pytest
 from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
 
-from nodes.postgres.server import installation
+from nodes.postgres.installation import installation
 from tests.pgwire.sessions import differences
 from tests.support.cluster import running_cluster
 from tests.support.sql_server import SqlServer
-
-pytestmark = pytest.mark.long
 
 THRESHOLDS = """
 CREATE EXTENSION pg_trgm
@@ -65,11 +63,13 @@ def test_sessions_get_the_answers_of_postgresql(server, database, script):
     assert not differences(server, database, script)
 
 
+@pytest.mark.long
 def test_the_first_server_gives_a_new_cluster_the_locale_of_unicode(tmp_path):
     with running_cluster(tmp_path, nodes=1, replicas=1) as cluster, SqlServer(cluster) as own, own.connect() as new:
         assert new.execute("SELECT upper('ä')").fetchone() == ("Ä",)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("timing", ["", "INITIALLY DEFERRED"])
 @pytest.mark.parametrize("level", ["READ COMMITTED", "SERIALIZABLE"])
 def test_an_uncommitted_stay_blocks_only_its_own_room(server, connection, level, timing):
@@ -90,6 +90,7 @@ def test_an_uncommitted_stay_blocks_only_its_own_room(server, connection, level,
             other.execute("INSERT INTO stays VALUES (3, 1, '[4,9)')")
 
 
+@pytest.mark.long
 def test_nobody_takes_the_name_of_an_uncommitted_extensions_type(server, connection):
     connection.execute("BEGIN; CREATE EXTENSION ltree")
     with server.connect() as other:
@@ -111,6 +112,7 @@ def test_the_types_of_extensions_have_lasting_ids_and_the_binary_format(connecti
     assert answers[0] == answers[1]
 
 
+@pytest.mark.long
 def test_pg_dump_prints_the_same_as_for_postgresql(server, connection, postgres):
     schema = """CREATE SCHEMA more; CREATE EXTENSION citext SCHEMA more; CREATE EXTENSION pg_trgm;
         CREATE EXTENSION unaccent; CREATE TEXT SEARCH CONFIGURATION plain (COPY = simple);

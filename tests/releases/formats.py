@@ -1,4 +1,4 @@
-"""Describes the formats of the wire, the journal and the stores, and compares two such descriptions.
+"""Describes the formats of the journal and the stores, and compares two such descriptions.
 
 `python -m tests.releases.formats` records the description of this code in formats.json.
 """
@@ -24,8 +24,7 @@ from nodes.sql.schema import TableDef
 from nodes.storage import segments
 from nodes.storage.sqlite import store
 from tests.releases import RECORDED_FORMATS, changelog_headings
-from txstore.protocol import frames, handshake, ids
-from txstore.protocol import messages as protocol
+from txstore.protocol import ids
 from txstore.protocol.requests import Result
 
 KEYS = {"INT": 7, "BIGINT": -(2**40), "TEXT": "é", "BOOLEAN": True, "BYTEA": b"\xff"}
@@ -45,11 +44,8 @@ def shape(kind: Any) -> dict[str, Any]:
     return {f"{type(info).__name__}{getattr(info, 'values', '')}": [type(info).__name__, parts]}
 
 
-def incompatibilities(old: dict[str, Any], new: dict[str, Any], *, is_stored: bool, at: str = "") -> Iterator[str]:
-    """Yields each change that one of the two versions would misread. The wire may gain messages, and optional fields at
-    the end. Stored data may gain nothing, because an older replica would apply it differently."""
-    if is_stored or at:
-        yield from (f"{at}{new[key][0]} is new" for key in new.keys() - old.keys())
+def incompatibilities(old: dict[str, Any], new: dict[str, Any], at: str = "") -> Iterator[str]:
+    """Yields each change after which the new version would misread what the old one has stored."""
     for key, (name, before) in old.items():
         if key not in new:
             yield f"{at}{name} is gone, or has another tag or type"
@@ -57,25 +53,21 @@ def incompatibilities(old: dict[str, Any], new: dict[str, Any], *, is_stored: bo
         after = new[key][1]
         yield from (f"{at}{name}.{field} is gone" for field, _, _ in before[len(after) :])
         for field, is_required, _ in after[len(before) :]:
-            if is_required or is_stored:
-                yield f"{at}{name}.{field} {'lacks a default' if is_required else 'is new'}"
+            if is_required:
+                yield f"{at}{name}.{field} lacks a default"
         for (field, _, was), (other, _, now) in zip(before, after, strict=False):
             if field != other and field in [part[0] for part in after]:
                 yield f"{at}{name}.{field} has moved"
-            yield from incompatibilities(was, now, is_stored=is_stored, at=f"{at}{name}.{field}: ")
+            yield from incompatibilities(was, now, at=f"{at}{name}.{field}: ")
 
 
 def describe() -> dict[str, Any]:
-    opening = handshake.HandshakeRefused | handshake.Introduction | handshake.MemberRemoved
-    wire = [messages.NodeMessage, protocol.FromClient, protocol.ToClient, opening, handshake.Introduction]
     journal = [messages.Record, entries.ShardEntry, entries.CoordinatorEntry, Members]
     return {
         "release": changelog_headings()[0],
-        "wire": [shape(kind) for kind in wire],
         "stored": [shape(kind) for kind in (*journal, entries.OutcomeRecord, KeyRecord, TableDef, Result)],
         "fixed": {
-            "format numbers": [frames.WIRE_VERSION, segments.FORMAT, store.FORMAT],
-            "frame": frames.encode_frame(b"body").hex(),
+            "format numbers": [segments.FORMAT, store.FORMAT],
             "segment header": segments.encode_header(3, 2, 1).hex(),
             "transaction id": ids.to_text(ids.new_txn_id(1, 2, 3, 4, "c1", b"abc", 5)),
             "placement of keys": [shard_slot((kind,), (key,)) for kind, key in KEYS.items()],

@@ -55,7 +55,6 @@ class FakeHost:
         self.addresses = {node: ("127.0.0.1", 7100 + node) for node in (1, 2, 3)}
         self.connected = {1, 2, 3}
         self.groups: dict[str, Members] = {}
-        self.older: set[int] = set()
         self.now_ms = 50_000
         self.clock_set_ms = 0
         self.sent: list[tuple[int, Any]] = []
@@ -79,9 +78,6 @@ class FakeHost:
 
     def is_connected(self, peer: int) -> bool:
         return peer in self.connected
-
-    def peer_supports(self, peer: int, request: Any) -> bool:
-        return peer not in self.older
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         self.timers.append((seconds, callback))
@@ -371,14 +367,3 @@ def test_a_node_answers_the_fan_out_of_another(host: FakeHost) -> None:
 
 def test_the_fan_out_does_not_consume_other_messages(host: FakeHost) -> None:
     assert not host.fan_out.receive(2, "a message of the bootstrap")
-
-
-def test_a_node_that_does_not_know_a_request_is_neither_asked_nor_waited_for() -> None:
-    host, answers = FakeHost(), list[Any]()
-    host.older = {2, 3}
-    host.fan_out.status(True, answers.append)
-    host.fire_timers()
-    assert (host.sent, len(answers)) == ([], 1)
-    host.older = set()
-    host.fan_out.status(True, answers.append)
-    assert len(answers) == 1, "the next request waits for them, because they did not miss an answer"

@@ -70,7 +70,7 @@ def store() -> Iterator[SchemaTestbed]:
         yield store
 
 
-# -- what early builds of 0.3.0 have stored; the patches bring their faults back
+# -- damaged rows; the patches cause them
 
 
 @pytest.mark.long
@@ -102,22 +102,6 @@ def test_a_row_wider_than_a_page_is_reported_and_can_be_deleted(
     assert """damaged row where "id" = '2' (row is too big""" in str(error)
     assert store.query("SELECT * FROM p WHERE id = 2") == [[2, *[""] * 130]]
     store.execute("DELETE FROM p WHERE id = 2")
-
-
-@pytest.mark.long
-def test_a_hash_index_that_took_its_expression_for_an_integer_does_no_harm(
-    store: SchemaTestbed, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    key = introspection._key
-    with monkeypatch.context() as patch:
-        patch.setattr(introspection, "_key", lambda *args: replace(key(*args), type="INT"))
-        create = "CREATE TABLE h (id int PRIMARY KEY, mail text)", "CREATE INDEX i ON h USING hash (lower(mail))"
-        assert store.query(*create) == []
-    for id, change in enumerate(["SELECT", "ALTER INDEX i RENAME TO j", "ALTER TABLE h ALTER id TYPE bigint"], 1):
-        store.execute(f"INSERT INTO h VALUES ({id}, 'Ann')", change)
-        assert store.query("SELECT count(*) FROM h WHERE lower(mail) = 'ann'") == [[id]]
-    store.execute("CREATE INDEX k ON h USING hash (length(mail))")
-    assert "by index k" in str(store.query("EXPLAIN SELECT * FROM h WHERE length(mail) = 3"))
 
 
 # -- what a change leaves

@@ -20,7 +20,7 @@ from nodes.storage.sqlite import versions
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import Client, lockstep
 from tests.sim.splitting import ROWS, TABLE, forget_splits, ids_on
-from txstore.errors import BadRequest, NotFound, StoreError
+from txstore.errors import NotFound, StoreError
 from txstore.protocol import ids
 from txstore.protocol.feed import Changes
 from txstore.protocol.messages import ChangesRequest, VersionsRequest
@@ -100,11 +100,6 @@ def test_a_feed_continues_in_the_middle_of_a_transaction(type: str) -> None:
             if events:
                 events.pop(0)()
         assert (sorted(seen), events) == (list(range(len(KEYS[type]))), [])
-
-
-def test_a_position_that_names_a_shard_is_refused_with_its_remedy() -> None:
-    with pytest.raises(BadRequest, match="continue after 77_5,"):
-        feed.read_position("77_5_2_kQE")
 
 
 def test_a_waiting_feed_wakes_when_its_shard_splits_or_has_split() -> None:

@@ -15,8 +15,6 @@ from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import by_database, selected_ids
 from txstore.server.backups.targets import Target
 
-pytestmark = pytest.mark.long
-
 SCHEMA = """CREATE EXTENSION citext
 CREATE FUNCTION helper(a text) RETURNS text IMMUTABLE SECURITY DEFINER RETURN a
 CREATE FUNCTION folded(a text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT public.helper(a::public.citext)'
@@ -56,6 +54,7 @@ def test_a_dropped_schema_comes_back_with_what_its_functions_name(client, tmp_pa
     assert client.in_database("two").execute(may_wipe).rows == [[False]]
 
 
+@pytest.mark.long
 def test_the_temporary_schemas_of_a_renamed_database_are_swept(client):
     client.execute("ALTER DATABASE one RENAME TO two", timeout=60)
     schema = f"{temporary.ALIAS}{3:018}"
@@ -64,6 +63,7 @@ def test_the_temporary_schemas_of_a_renamed_database_are_swept(client):
     eventually(lambda: not any(temporary.schema_of(each.name) for each in client.definitions()))
 
 
+@pytest.mark.long
 def test_a_table_stays_readable_when_its_owner_loses_the_function_of_an_index(store):
     store.execute("CREATE FUNCTION positive(a int) RETURNS bool IMMUTABLE RETURN a > 0")
     store.execute("CREATE TABLE owned (a serial)")
@@ -74,6 +74,7 @@ def test_a_table_stays_readable_when_its_owner_loses_the_function_of_an_index(st
     assert store.execute("SELECT rank() OVER () FROM owned").rows == []
 
 
+@pytest.mark.long
 def test_a_table_with_an_index_on_its_row_gets_no_other_name(client, tmp_path):
     one = client.in_database("one")
     one.execute("CREATE TABLE t (a int)", timeout=60)
@@ -87,6 +88,7 @@ def test_a_table_with_an_index_on_its_row_gets_no_other_name(client, tmp_path):
     eventually(lambda: not any(each.name.startswith("@one") for each in client.definitions()))
 
 
+@pytest.mark.long
 def test_an_older_table_with_a_reserved_name_is_no_database(caplog):
     table, saved = replace(SYSTEM_TABLE, name="@/x"), SchemaObject(9, "@/x", "table", 9, '"@/x"', "", [], [])
     assert find_database({table.name: table}.get, "x") is None

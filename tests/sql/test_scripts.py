@@ -16,12 +16,10 @@ LONG_SCRIPTS = (
     "migrations",
     "altered_types",
     "clocks",
-    "routines",
     "blocks",
     "routines_with_ddl",
     "deferred_triggers",
     "bulk_triggers",
-    "sandbox",
     "routine_definitions",
     "routine_surroundings",
     "reloading",
@@ -29,13 +27,10 @@ LONG_SCRIPTS = (
     "routine_edge_cases",
     "inline",
     "names",
-    "extensions",
-    "exclusion",
     "edge_cases",
     "rare_types",
     "embedded_postgres",
     "not_valid",
-    "materialized",
 )
 
 

@@ -17,8 +17,6 @@ from tests.support.waiting import eventually
 from txstore.client import Cluster
 from txstore.errors import BadRequest
 
-pytestmark = pytest.mark.long
-
 # These use no sequence. One skips values when its shard splits, or when a statement runs again.
 NAMES = ("collations", "conflicts", "exclusion", "gathering", "materialized", "set_constraints", "writes")
 # Each maps a number `n` to a value of a key.
@@ -86,6 +84,7 @@ def test_rows_and_index_entries_are_found_by_every_kind_of_key(tmp_path):
     assert not found, "\n".join(found)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", [each for each in SCRIPTS if each.stem in NAMES], ids=lambda path: path.stem)
 def test_a_script_gets_the_answers_of_postgresql(path, tmp_path):
     lines = [line for line in path.read_text(encoding="utf-8").splitlines() if not line.startswith("--")]

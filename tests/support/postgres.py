@@ -1,11 +1,12 @@
-"""Runs a real PostgreSQL 15 for comparisons, once per session and in its own directory.
+"""Runs a real PostgreSQL for comparisons, once per session and in its own directory.
 
-The server listens on a free port of 127.0.0.1 and is stopped by its process id. Under root it runs as postgres.
+The server listens on a free port of 127.0.0.1 and is stopped by its process id. Under root it runs as nobody.
 """
 
 from __future__ import annotations
 
 import os
+import pwd
 import shutil
 import signal
 import subprocess
@@ -17,17 +18,19 @@ from pathlib import Path
 import psutil
 import pytest
 
+from nodes.postgres.installation import installation
 from tests.support.cluster import free_ports
 from tests.support.waiting import TIMEOUT_S
 
-BINARIES = Path("/usr/lib/postgresql/15/bin")
+BINARIES = installation()
+NOBODY = pwd.getpwnam("nobody")
 
 
 def _as_user() -> list[str]:
     """PostgreSQL refuses to run as root."""
     if os.geteuid() != 0:
         return []
-    return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+    return ["setpriv", f"--reuid={NOBODY.pw_uid}", f"--regid={NOBODY.pw_gid}", "--clear-groups"]
 
 
 class PostgresServer:
@@ -36,7 +39,7 @@ class PostgresServer:
     def __init__(self, *settings: str) -> None:
         self.directory, port = Path(tempfile.mkdtemp(prefix="txstore-postgres-")), free_ports(1)[0]
         if os.geteuid() == 0:
-            shutil.chown(self.directory, "postgres", "postgres")
+            os.chown(self.directory, NOBODY.pw_uid, NOBODY.pw_gid)
         self.address = f"host=127.0.0.1 port={port} user=postgres dbname=postgres"
         data = self.directory / "data"
         initdb = [BINARIES / "initdb", "-D", data, "-U", "postgres", "-A", "trust", "--locale=C", "-E", "UTF8", "-N"]

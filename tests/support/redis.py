@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 
 from tests.support.cluster import HOST, free_ports
 from tests.support.processes import die_with_parent
+from tests.support.programs import COMMON_BIN
 from tests.support.waiting import TIMEOUT_S, eventually
 
 
@@ -25,7 +26,9 @@ class Redis:
 
     def start(self) -> None:
         options = ["--port", str(self._port), "--bind", HOST, "--dir", self._folder, "--save", "", "--appendonly", "no"]
-        self._process = subprocess.Popen([*die_with_parent(), "redis-server", *options], stdout=subprocess.DEVNULL)
+        self._process = subprocess.Popen(
+            [*die_with_parent(), COMMON_BIN / "redis-server", *options], stdout=subprocess.DEVNULL
+        )
         eventually(self._is_up, "redis-server does not answer")
 
     def kill(self) -> None:

@@ -82,6 +82,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Generator[None, N
         if item.get_closest_marker("background"):
             item.add_marker("long")
             item.add_marker(pytest.mark.timeout(BACKGROUND_TIMEOUT_S))
+        if "browser" in getattr(item, "fixturenames", ()):
+            item.add_marker("system")
         if hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
             item.add_marker("fuzz")
     yield

@@ -26,7 +26,7 @@ def _prepared_files(settings_module: str) -> dict[str, bytes]:
     with tempfile.TemporaryDirectory() as directory:
         data_dir = DataDir(Path(directory))
         data_dir.create(Topology(1, 1, 1), {1: f"{HOST}:1"})
-        environment = {name: value for name, value in os.environ.items() if name != "DATABASE_URL"}
+        environment = dict(os.environ)
         environment |= {"DJANGO_SETTINGS_MODULE": settings_module, "TXSTORE_HOME": directory}
         subprocess.run([sys.executable, ROOT / "manage.py", "prepare"], env=environment, check=True)
         files = data_dir.database_file, data_dir.admin_password_file, data_dir.django_secret_file

@@ -16,7 +16,6 @@ from collections import deque
 
 from txstore.client.environment import Address, ClientEnvironment, Deadline, Socket
 from txstore.errors import AuthenticationFailed, Unavailable
-from txstore.protocol.capabilities import Capabilities
 from txstore.protocol.credentials import Bundle
 from txstore.protocol.frames import (
     MAX_HANDSHAKE_BYTES,
@@ -53,7 +52,6 @@ class Connection:
         "cluster_id",
         "bundle",
         "_tls",
-        "capabilities",
     )
 
     def __init__(self, env: ClientEnvironment, name: str, connected: Socket, bundle: Bundle) -> None:
@@ -61,7 +59,6 @@ class Connection:
         self.node_id = 0
         self.cluster_id = b""
         self.bundle = bundle
-        self.capabilities: Capabilities | None = None
         self._env = env
         self._name = name
         self._socket = connected
@@ -137,7 +134,7 @@ class Connection:
         except AuthenticationFailed as error:
             raise AuthenticationFailed(f"{self._name}: {error}") from error
         self._decoder.limit = MAX_NODE_BYTES
-        self.node_id, self.capabilities = node.node, node.capabilities
+        self.node_id = node.node
         self.cluster_id = node.cluster
 
     def _is_within_message(self) -> bool:

@@ -33,7 +33,6 @@ from txstore.client.environment import Address, ClientEnvironment, Deadline, Wak
 from txstore.client.exchange import Exchange, GiveUpPolicy, NotSent, Response, ResponseLost
 from txstore.errors import BadRequest, StoreError, TooLarge, Unavailable
 from txstore.protocol import ids
-from txstore.protocol.capabilities import is_supported
 from txstore.protocol.credentials import Credential
 from txstore.protocol.frames import FrameError
 from txstore.protocol.messages import (
@@ -261,8 +260,6 @@ class ConnectionPool:
         is_reusable = False
         try:
             message = make_request(next(self._request_ids))
-            if connection.capabilities is not None and not is_supported(connection.capabilities.from_clients, message):
-                raise NodeDown(f"n{connection.node_id} runs a version of txstore that lacks this call; upgrade it")
             exchange = Exchange(connection, message)
             reply = await exchange.run(response_type, until, timed_out)
             self._on_reply(node, connection, reply)

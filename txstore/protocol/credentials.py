@@ -76,7 +76,7 @@ class Bundle:
         if len(keys) != 1 or len(certificates) < 2:
             raise ValueError(
                 "a credential is a PEM file, or its text, with an unencrypted key, its certificate and the authority's "
-                "certificate; the plain secrets of txstore 0.3 no longer work"
+                "certificate"
             )
         self._own = keys[0] + b"\n" + certificates[0]
         self._trusted = b"\n".join(certificates[1:]).decode("ascii")

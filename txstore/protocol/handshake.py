@@ -16,11 +16,11 @@ import ssl
 import msgspec
 
 from txstore.errors import AuthenticationFailed
-from txstore.protocol.capabilities import Capabilities
 from txstore.protocol.codec import Codec
 from txstore.protocol.credentials import NODE, Certificate
 from txstore.protocol.frames import WIRE_VERSION, FrameError
 from txstore.protocol.tls import TlsSession
+from txstore.version import VERSION
 
 _NOT_YET_VALID, _EXPIRED = 9, 10  # OpenSSL's verification codes
 _UNTRUSTED = "the node does not trust the authority of this credential: use one that this cluster has issued"
@@ -40,7 +40,6 @@ class Introduction(msgspec.Struct, array_like=True, frozen=True, tag=5):
     node: int
     cluster: bytes = b""
     incarnation: bytes = b""
-    capabilities: Capabilities | None = None  # None: the other end may send any message
     is_renewal: bool = False  # the dialler still has a connection, and will close that itself
 
 
@@ -88,7 +87,11 @@ def read_introduction(body: bytes) -> Introduction:
         error_type = TemporaryRefusal if header.is_temporary else AuthenticationFailed
         raise error_type(f"the other end refused: {header.reason}")
     if header.format != WIRE_VERSION:
-        raise AuthenticationFailed(f"the other end speaks format {header.format}, this one {WIRE_VERSION}")
+        age = "an older" if header.format < WIRE_VERSION else "a newer"
+        raise AuthenticationFailed(
+            f"the other end speaks format {header.format}, this one {WIRE_VERSION}: it runs {age} version of txstore "
+            f"than {VERSION}. All nodes and Python clients need the same version; see docs/how-to/upgrading.md"
+        )
     introduction = _codec.decode(body)
     if introduction.node < 1:
         raise FrameError(f"there is no node with the number {introduction.node}")

@@ -133,14 +133,13 @@ class SequenceAllocator:
         self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int
     ) -> SequenceState | None:
         """Returns the state before `count` values, or None if the sequence has changed."""
-        if not sequences.keeps_only_next(sequence):  # such a row cannot express every state
-            if not self._attempts.has_recent_timestamp():
-                await self._attempts.fetch_timestamp(deadline)
-            drawn: Future[SequenceState | None] = Future()
-            shard = sequences.shard_of(sequence, self._host.shards)
-            self._rpc.draw(shard, sequence, count, self._attempts.newest_ts, deadline, drawn.resolve)
-            if (state := await drawn) is not None:
-                return state
+        if not self._attempts.has_recent_timestamp():
+            await self._attempts.fetch_timestamp(deadline)
+        drawn: Future[SequenceState | None] = Future()
+        shard = sequences.shard_of(sequence, self._host.shards)
+        self._rpc.draw(shard, sequence, count, self._attempts.newest_ts, deadline, drawn.resolve)
+        if (state := await drawn) is not None:
+            return state
         return await self._commit(sequence, sequences.update_to_advance(sequence, count), deadline, lock_timeout_ms)
 
     async def _commit(
@@ -171,7 +170,7 @@ class SequenceAllocator:
             outcome = await ended
             del attempts.running[txn], self._running[attempt]
             if isinstance(outcome, Committed):
-                return sequences.from_row(sequence, outcome.rows[shard][1].rows[0])
+                return sequences.from_row(outcome.rows[shard][1].rows[0])
             if isinstance(outcome, Aborted) and outcome.refusal.cause == STALE:
                 return None
             if isinstance(outcome, Aborted) and outcome.refusal.error is not None and outcome.refusal.cause == FAILED:
@@ -197,7 +196,7 @@ class TxnSequences:
             shard = sequences.shard_of(sequence, self._host.shards)
             fragments = sequences.fragments_of(sequence, sequences.update_to_advance(sequence, 0))
             rows = await self._access.run({shard: fragments}, deadline)
-            state = sequences.from_row(sequence, decoded(rows[shard])[1].rows[0])
+            state = sequences.from_row(decoded(rows[shard])[1].rows[0])
         self._access.sequences[sequence.id][sequence.version] = after(sequence, state, count)
         return state
 
@@ -235,7 +234,7 @@ async def stored_state(sequence: TableDef, reads: ShardReads, context: ReadConte
     """Reads the row within the caller's transaction: at its snapshot, or under a lock."""
     (found,) = await reads.fetch([ReadPlan(context, sequence, by_keys(context, sequence, [(sequence.id,)]), "by key")])
     stored = unpack(sequence, found.packed)
-    return sequences.from_row(sequence, stored[0][1:]) if stored else sequences.initial(sequence)
+    return sequences.from_row(stored[0][1:]) if stored else sequences.initial(sequence)
 
 
 class SequenceRanges:

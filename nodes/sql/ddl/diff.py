@@ -189,7 +189,6 @@ class SchemaDiff:
         shard_by = self._declared_shard_key(id, mapped) if previous is None else _inherited_shard_key(mapped, previous)
         table = replace(mapped.table, shard_by=shard_by, key_name=primary.short_name if primary and key else "")
         if old is not None:
-            table = replace(table, checks=(*table.checks, *self._legacy_checks(id, old, is_moved)))
             table = replace(table, first_id=old.first_id or (old.id if is_moved else 0))
             if not is_moved:
                 table = replace(table, id=old.id, complete_at=old.complete_at, origin=old.origin)
@@ -252,19 +251,6 @@ class SchemaDiff:
                 raise BadRequest(message, sqlstate="42P16")
         return tuple([positions[name] for name in declared]) or table.primary_key[:1]
 
-    def _legacy_checks(self, id: str, table: schema.TableDef, is_moved: bool) -> list[schema.CheckDef]:
-        """Returns the CHECKs from version 0.2.0 that PostgreSQL does not know (legacy.py)."""
-        old_checks, (old, new) = {each.name for each in self.before[id].checks}, self.columns(id)
-        legacy = [check for check in table.checks if check.name not in old_checks]
-        same_types = all(number in new and new[number].type == each.type for number, each in old.items())
-        is_renamed = any(each.stored_as for each in table.columns) or any(
-            old[n].name != new[n].name for n in old if n in new
-        )
-        if legacy and (not same_types or (is_moved and is_renamed)):
-            message = f'this change of "{table.name}", whose CHECK "{legacy[0].name}" is from version 0.2.0'
-            raise NotSupported(f"{message}: create the table anew, and copy its rows with INSERT … SELECT")
-        return legacy
-
     # -- other entries
 
     def _entry(self, id: str, obj: PgObject) -> schema.TableDef:
@@ -295,8 +281,6 @@ class SchemaDiff:
         start, increment, min_value, max_value, cache = obj.seq_options
         if abs(increment) > MAX_INCREMENT or cache > MAX_CACHED:
             raise NotSupported(f"a sequence with an INCREMENT over {MAX_INCREMENT} or a CACHE over {MAX_CACHED}")
-        if old and sequences.keeps_only_next(old) and increment != sequences.definition_of(old).increment:
-            raise NotSupported("a new INCREMENT for a sequence from version 0.3.0: add RESTART WITH its next value")
         new = SequenceState(start if obj.restart is None else obj.restart, False)
         state = sequences.initial(old) if old else self._seq_states.get(obj.name, new)
         entry = introspection.entry(

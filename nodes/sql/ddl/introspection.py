@@ -29,7 +29,7 @@ from txstore.protocol.roles import NO_GRANTS, Privileges
 
 MAX_COLUMNS = 1_000  # including hidden ones; the engine packs a row with one call
 PLACEHOLDER_COLUMNS = (schema.ColumnDef("one", schema.BIGINT, True), schema.ColumnDef("next", schema.BIGINT, True))
-"""Entries without rows have these columns, and never use them. A sequence of version 0.3.0 has one such row."""
+"""Entries without rows have these columns, and never use them."""
 
 _HASHED = ("JSONB", "INTERVAL", "CHARACTER", "NUMRANGE", "NUMMULTIRANGE")  # equal values can have different texts
 _UNLESS_NULL = "CASE WHEN num_nulls({}) = 0 THEN 1 END"
@@ -282,7 +282,7 @@ def index(
     rows of an `existing` index keep their form."""
     if not is_stored or not obj.keys:
         return entry(obj, schema.IndexDef(timing=obj.timing, is_primary=obj.is_primary))
-    if existing and not existing.is_stored_index:  # see legacy.py
+    if existing and not existing.is_stored_index:  # no pass would fill it
         return replace(entry(obj, existing.detail), columns=existing.columns, primary_key=existing.primary_key)
     scope = mapped.scope(names)
     expressions = _parsed(obj.tree) or []
@@ -343,7 +343,7 @@ def _key(key: PgIndexKey, item: TypedExpr | None, names: TypeNames) -> schema.In
         return _folded(key, None if type == foreign_keys.CHARACTER else item, folding)
     if type in types.NATIVE.values():
         is_usable = item is not None and not item.may_fail and item.collation.is_deterministic
-        type = schema.BIGINT if type == schema.INT and not key.number else type  # legacy.py relies on this
+        type = schema.BIGINT if type == schema.INT and not key.number else type  # see runtime/upgrade.py
         return schema.IndexKey(
             key.sql, type, item.compared if item and is_usable else "", item.column if item and key.number else -1
         )

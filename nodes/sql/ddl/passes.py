@@ -21,7 +21,6 @@ import msgspec
 from nodes.sql.catalog import Catalog
 from nodes.sql.ddl.diff import SchemaDiff
 from nodes.sql.ddl.introspection import PgColumn
-from nodes.sql.ddl.legacy import may_be_unreadable
 from nodes.sql.gather.constraints import NEW_KEY, ConstraintCheck
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
@@ -30,6 +29,7 @@ from nodes.sql.pushdown.planner import may_exceed_page
 from nodes.sql.schema import FOREIGN_KEY, INDEX, SEQUENCE, TABLE, ForeignKeyDef, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import types
+from nodes.sql.values.types import may_be_unreadable
 from txstore.errors import NotSupported
 
 _USING = re.compile(r"\busing\b", re.I)

@@ -33,7 +33,7 @@ COMPARISONS = ("=", "<>", "<", "<=", ">", ">=")
 FIXED_INTERVAL = "span"  # the type of a constant interval without months, which is a pair of days and microseconds
 LITERAL_INTERVAL = "literal span"  # the type of a template's parameter that holds one as text (values/intervals.py)
 
-# These read a LITERAL_INTERVAL as microseconds. They need no function that a shard of the previous release lacks.
+# These read a LITERAL_INTERVAL as microseconds.
 _DAYS = f"(CASE WHEN instr({{1}}, 'day') THEN CAST({{1}} AS INTEGER) * {DAY} ELSE 0 END)"
 _TIME = "coalesce(pg_text_to_moment('1970-01-01 ' || substr({1}, nullif(instr({1}, ':'), 0) - 2) || 'Z'), 0)"
 

@@ -293,3 +293,8 @@ def printer(type: str) -> Converter:
     if element := _element_of(type):
         return lambda value: value if isinstance(value, str) else arrays.to_text(value, printer(element))
     return _PRINTERS.get(type, str)
+
+
+def may_be_unreadable(type: str) -> bool:
+    """Returns whether stored texts of this type may be cut off, or name an object that is ambiguous or gone."""
+    return type.startswith(("BOX", "REG", "PG_"))

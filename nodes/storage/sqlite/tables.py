@@ -48,7 +48,7 @@ from nodes.storage.sqlite.spills import read_timestamp
 from txstore.errors import ReplicaStopped, SnapshotTooOld
 
 # `dropped` is 0 for a live table. A version is valid from `since` until the table's next version. The index lets
-# workers list the live tables without reading their definitions. Files of version 0.2.0 work without it.
+# workers list the live tables without reading their definitions.
 CATALOG_DDL = """
 CREATE TABLE engine_catalog (one INTEGER PRIMARY KEY CHECK (one = 1), version INTEGER NOT NULL) STRICT, WITHOUT ROWID;
 INSERT INTO engine_catalog VALUES (1, 0);

@@ -14,10 +14,9 @@ from playwright.sync_api import Browser
 from tests.support.browser import Window
 from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports
 from tests.support.processes import die_with_parent
+from tests.support.tiers import long
 from tests.support.waiting import eventually
 from tests.support.web import WebServer
-
-pytestmark = pytest.mark.long
 
 CERTIFICATE = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -keyout key.pem -out certificate.pem"
 
@@ -42,7 +41,7 @@ def nginx(folder: Path, port: int, upstream: str, sets_headers: bool) -> Iterato
             process.kill()
 
 
-@pytest.mark.parametrize("reported_by", ["headers", "public URL"])
+@pytest.mark.parametrize("reported_by", ["headers", long("public URL")])
 def test_the_log_in_works_and_its_cookies_are_secure(
     local_cluster: LocalCluster, browser: Browser, tmp_path: Path, reported_by: str
 ) -> None:

@@ -13,7 +13,6 @@ from tests.support.browser import Window
 from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.web import WebServer
 
-pytestmark = pytest.mark.long
 TABLE = """CREATE TABLE shop_model{0} (id BIGINT PRIMARY KEY, title{0} VARCHAR(80) NOT NULL UNIQUE,
     parent BIGINT REFERENCES shop_model0, created TIMESTAMPTZ DEFAULT now(), data JSONB);"""
 
@@ -71,6 +70,7 @@ def test_a_search_leads_to_a_table_and_from_there_to_the_console(window: Window)
     assert (window.errors, window.external_urls) == ([], [])
 
 
+@pytest.mark.long
 def test_good_news_expires_when_the_web_server_hangs(window: Window) -> None:
     window.open("/admin/auth/user/")
     banner = window.page.locator("#availability")
@@ -79,6 +79,7 @@ def test_good_news_expires_when_the_web_server_hangs(window: Window) -> None:
     expect(banner).to_contain_text("The last answer is too old")
 
 
+@pytest.mark.long
 def test_the_banner_follows_the_nodes_and_connections_need_no_majority(window: Window, server: SqlServer) -> None:
     page, banner = window.page, window.page.locator("#availability")
     with closing(server.connect(application_name="shop")) as holder, closing(server.connect(application_name="psql")):

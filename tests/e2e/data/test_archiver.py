@@ -15,6 +15,7 @@ import boto3
 import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
+from tests.support import programs
 from tests.support.admin import AdminClient
 from tests.support.backups import restore_from
 from tests.support.cluster import ROOT, LocalCluster, drop_everything, free_ports, running_cluster
@@ -29,7 +30,6 @@ from txstore.server.backups.targets import Target
 from txstore.server.config.data_dir import DataDir
 
 KEY = "0123456789abcdef" * 2
-WEED = ROOT / ".venv/seaweedfs/bin/weed"  # `make test-long` installs it
 
 Start = Callable[..., subprocess.Popen[bytes]]
 
@@ -51,6 +51,7 @@ def start() -> Iterator[Start]:
 @pytest.fixture
 def bucket(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """Starts SeaweedFS with TLS and one account, and sets the variables for it."""
+    weed = programs.installed("seaweedfs", "seaweedfs=4.18") / "weed"
 
     def is_writable() -> bool:
         with suppress(BotoCoreError, ClientError):
@@ -68,7 +69,7 @@ def bucket(start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str
     options = dict[str, object](zip(names, free_ports(len(names)), strict=True))
     options |= {"dir": tmp_path, "ip": "127.0.0.1", "master.volumeSizeLimitMB": 16, "volume.max": 50, "s3": "true"}
     options |= {"s3.port.iceberg": 0, "s3.config": accounts, "s3.key.file": key, "s3.cert.file": certificate}
-    start(WEED, "server", *(f"-{name}={value}" for name, value in options.items()))
+    start(weed, "server", *(f"-{name}={value}" for name, value in options.items()))
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{options['s3.port']}")
     monkeypatch.setenv("AWS_CA_BUNDLE", str(certificate))
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "id")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import os
 import random
-import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +17,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from tests.support.backups import JOBS, back_up, restore_from, start_log
-from tests.support.cluster import ROOT, LocalCluster, drop_everything, running_cluster
+from tests.support.cluster import LocalCluster, drop_everything, running_cluster
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, TIMEOUT_S, eventually
 from txstore.client import Cluster
@@ -168,7 +167,6 @@ def state_of(cluster: Cluster) -> tuple[list[Any], dict[str, list[str]]]:
     return schema_of(cluster), {each.name: rows_of(cluster, each.name) for each in cluster.tables()}
 
 
-@pytest.mark.long
 def test_a_backup_under_load_is_one_snapshot_and_its_restore_survives_a_kill(
     source: Cluster, archive: Archive, tmp_path: Path
 ) -> None:
@@ -453,18 +451,6 @@ def test_retention_keeps_what_its_period_needs_and_a_failed_backup_leaves_nothin
         archiver.maintain(source, timeline, 0, ParallelJobs(1, fail))
     assert [each.name for each in files if each.is_file()] == [HEAD]
     assert restore_from(source, archive, Target(table="notes"), "copy").rows == 2
-
-
-def test_a_backup_of_an_earlier_version_is_restored(source: Cluster, archive: Archive) -> None:
-    Path(archive.location).mkdir()
-    subprocess.run(["tar", "-xf", ROOT / "tests/releases/0.3.0/backup.tar.xz", "-C", archive.location], check=True)
-    start_log(source, archive)[1].extend()
-    restore_from(source, archive)
-    run(source, "INSERT INTO notes DEFAULT VALUES")
-    assert source.query("SELECT * FROM notes ORDER BY id")[:] == [[1, {"a": 1}, 2], [2, None, 4], [3, None, 6]]
-    next(Path(archive.location).glob("*/*.gz")).write_bytes(b"")
-    with pytest.raises(BackupError, match="is damaged"):
-        restore_from(source, archive)
 
 
 def test_users_cannot_read_versions(source: Cluster) -> None:

@@ -21,7 +21,7 @@ SUPERVISOR = """
 import os, sys, pathlib
 from txstore.server.launcher import compiler, supervisor
 folder = pathlib.Path(sys.argv[1])
-compiler.compiled.BUILD_DIR, compiler.missing_tool, compiler.COMPILE = folder, lambda: None, ["sh", "-c", sys.argv[2]]
+compiler.compiled.BUILD_DIR, compiler.obstacle, compiler.COMPILE = folder, lambda: None, ["sh", "-c", sys.argv[2]]
 supervisor.Supervisor(compiler.programs(folder / "log", {}, print), dict(os.environ), print).run()
 """
 

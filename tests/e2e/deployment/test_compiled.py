@@ -43,12 +43,14 @@ def test_nodes_run_compiled_code_unless_that_is_turned_off(build_dir: Path) -> N
 
 
 @pytest.mark.long
-def test_compiled_code_is_ignored_when_the_sources_change(build_dir: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("changed", ["core/raft/log.py", "postgres/setup/99-last.sql", "postgres/pins/linux-64.sha256"])
+def test_compiled_code_is_ignored_when_the_sources_change(build_dir: Path, tmp_path: Path, changed: str) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "manage.py").touch()
     (tmp_path / "txstore").symlink_to(ROOT / "txstore")
     (tmp_path / "build").symlink_to(ROOT / "build")
     assert run("-c", PRINT_PATH, root=tmp_path).stdout.startswith(f"{tmp_path}/build/nodes/{build_dir.name}/")
-    with (tmp_path / "nodes/core/raft/log.py").open("a") as source:
+    with (tmp_path / "nodes" / changed).open("a") as source:
         source.write("\n")
     assert run("-c", PRINT_PATH, root=tmp_path).stdout == f"{tmp_path}/nodes/core/raft/replica.py\n"
 
@@ -84,6 +86,7 @@ def test_no_compiled_coroutine_is_suspended_while_it_handles_an_exception() -> N
 
 def test_a_missing_compiler_is_reported_and_nothing_changes(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "manage.py").touch()
     (tmp_path / "txstore").symlink_to(ROOT / "txstore")
     result = run("-m", "nodes.compile", root=tmp_path, PATH=str(tmp_path))
     assert result.returncode == 2

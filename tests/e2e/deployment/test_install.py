@@ -4,7 +4,6 @@ the steps of docs/tutorials/postgres.md."""
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import signal
 import subprocess
@@ -22,7 +21,7 @@ from tests.support.up import ports
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.timeout(2_400)]  # the first test waits for the compiler
 
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]
 # A user may have modules with these names in the current folder. The server must not import them.
@@ -75,7 +74,7 @@ def run(command: list[str | Path], cwd: Path, code: int = 0) -> str:
 
 def clean_environment(user_home: Path, variables: Mapping[str, str]) -> dict[str, str]:
     """Returns an environment without any path to the repository."""
-    pip = {name: value for name, value in os.environ.items() if name.startswith("PIP_")}
+    pip = {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_CERT_"))}
     return {"PATH": os.environ["PATH"], "HOME": str(user_home), "LANG": "C.UTF-8", **pip, **variables}
 
 
@@ -88,13 +87,13 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def install(wheel: Path, extra: str = "") -> Path:
-    """Installs the wheel with our pinned dependencies in a new virtual environment, and returns its bin folder."""
+    """Installs the wheel as docs/how-to/install.md says in a new virtual environment, and returns its bin folder."""
     folder = wheel.with_name(f"environment{extra}")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
-    pins = wheel.with_name("pins.txt")
-    pins.write_text(re.sub(r"\[.*?\]", "", (ROOT / "requirements.txt").read_text()))
-    pip = [*PIP, "--python", folder / "bin" / "python"]
-    subprocess.run([*pip, "install", "--no-compile", "--constraint", pins, f"{wheel}{extra}"], check=True)
+    pip = [*PIP, "--python", folder / "bin" / "python", "install", "--no-compile"]
+    if extra:
+        subprocess.run([*pip, "-r", ROOT / "requirements.txt"], check=True)
+    subprocess.run([*pip, "--only-binary=:all:", f"{wheel}{extra}"], check=True)
     return folder / "bin"
 
 
@@ -105,6 +104,8 @@ def deployment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     for name in SHADOWING_MODULES:
         (folder / name).write_text("raise SystemExit('this is not the module that was looked for')\n")
     environment = clean_environment(folder, {**port_env, "DJANGO_SETTINGS_MODULE": "shop.settings"})
+    with_quick_gcc = environment | {"CC": str(ROOT / "tests/support/quick-gcc")}
+    subprocess.run([programs / "python", "-P", "-m", "nodes.compile"], cwd=folder, env=with_quick_gcc, check=True)
     output = folder / "output"
     with output.open("wb") as out:
         up = subprocess.Popen([programs / "txstore", "up"], cwd=folder, env=environment, stdout=out, stderr=out)
@@ -121,6 +122,7 @@ def deployment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 def test_txstore_up_needs_no_repository(deployment: tuple[DataDir, dict[str, str]]) -> None:
     data_dir, variables = deployment
+    assert "n1 runs compiled code" in (data_dir.node_folder(1) / "log").read_text()
     pages = {
         "admin/login/": "password",
         "docs/": "The Python client",

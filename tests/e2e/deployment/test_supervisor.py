@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -120,9 +121,23 @@ def test_without_restarts_a_program_stays_dead_and_loses_its_pid_file(supervise,
     assert is_alive(pid_in(tmp_path / "b"))
 
 
+def restarts(up: subprocess.Popen[str], count: int) -> list[str]:
+    return list(islice((line.split(";")[0] for line in up.stdout if "starts again" in line), count))
+
+
+def test_a_program_that_has_once_started_is_restarted_however_often_it_fails(supervise, tmp_path):
+    broken = tmp_path / "broken"
+    code = f"import os; assert not os.path.exists({str(broken)!r}); print(os.getpid(), flush=True); {WAITS}"
+    up = supervise(program(tmp_path, "a", code, restart_s=0.05, restart_s_max=0.05))
+    pid = pid_in(tmp_path / "a.log")
+    broken.touch()
+    os.kill(pid, signal.SIGKILL)
+    assert all("starts again" in line for line in islice(up.stdout, 6))
+
+
 def test_a_program_that_keeps_ending_waits_longer_each_time(supervise, tmp_path):
     up = supervise(program(tmp_path, "a", "raise SystemExit(3)", restart_s=0.05, restart_s_max=0.2))
-    waits = [up.stdout.readline().split(";")[0] for _ in range(4)]
+    waits = restarts(up, 4)
     assert waits == [f"a ended with 3, starts again in {wait} s" for wait in ("0.1", "0.2", "0.2", "0.2")]
 
 
@@ -144,7 +159,7 @@ def test_a_program_that_already_runs_elsewhere_is_started_only_after_it_exits(su
 
 def test_a_fixed_wait_stays_fixed(supervise, tmp_path):
     up = supervise(program(tmp_path, "a", "raise SystemExit(3)", restart_s=0.05, restart_s_max=0.05))
-    waits = [up.stdout.readline().split(";")[0] for _ in range(3)]
+    waits = restarts(up, 3)
     assert waits == ["a ended with 3, starts again in 0.05 s"] * 3
 
 
@@ -231,6 +246,7 @@ def test_a_long_log_is_cut_and_its_last_part_kept(supervise, tmp_path):
     assert (tmp_path / "a.log.1").stat().st_size == 200_001
 
 
+@pytest.mark.system
 def test_on_a_full_disk_a_program_restarts_when_there_is_room(supervise, tmp_path):
     with mounted(tmp_path / "disk", "4m") as disk:
         up = supervise(program(disk, "a", WAITS, restart_s=1.0), program(disk, "b", WAITS))

@@ -8,6 +8,7 @@ import shlex
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,9 +17,11 @@ import pytest
 from tests.support.cluster import ROOT
 from tests.support.processes import is_alive
 from tests.support.rest import ApiClient
+from tests.support.tiers import long
 from tests.support.up import Up, node_pid, ports, processes_of
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir
+from txstore.server.launcher.supervisor import START_ATTEMPTS
 from txstore.server.launcher.up import is_free
 
 
@@ -54,6 +57,47 @@ def test_an_invalid_setting_exits_with_2_and_creates_nothing(data_dir, start):
     up = start(TXSTORE_NODES="2")
     assert up.process.wait(TIMEOUT_S) == 2
     assert "TXSTORE_REPLICAS is 3, but there are only 2 nodes" in up.output()
+    assert not data_dir.path.exists()
+
+
+def breaking(folder: Path, argument: str) -> str:
+    """Returns a PYTHONPATH with which each program fails whose command has this argument."""
+    code = f"""
+import os, sys
+if {argument!r} in sys.orig_argv:
+    os.write(2, b"a library is missing")
+    os._exit(1)
+"""
+    (folder / "sitecustomize.py").write_text(code)
+    return str(folder)
+
+
+@pytest.mark.parametrize("argument", ["serve", long("txstore.server.pgwire"), long("beat")])
+def test_if_a_program_cannot_start_up_prints_the_reason_and_ends(start, tmp_path, argument):
+    up = start(PYTHONPATH=breaking(tmp_path, argument))
+    assert up.process.wait(TIMEOUT_S) == 1
+    assert " cannot start:\n  a library is missing\n" in up.output()
+    assert "Traceback" not in up.output()
+    assert up.pids() == []
+
+
+@pytest.mark.long
+def test_two_nodes_go_on_if_the_third_cannot_start(data_dir, start, tmp_path):
+    first = start()
+    first.wait_ready()
+    first.end(signal.SIGINT)
+    up = start(PYTHONPATH=breaking(tmp_path, str(data_dir.node_config(3))))
+    eventually(lambda: up.output().count("n3 ended with 1") > START_ATTEMPTS, up.output)
+    up.wait_ready()
+    assert up.output().count("n3 cannot start:\n  a library is missing\n") == 1
+
+
+def test_if_postgresql_cannot_start_up_prints_its_reason_and_creates_nothing(data_dir, start):
+    with tempfile.TemporaryDirectory(prefix="too long for a socket " * 5) as folder:
+        Path(folder).chmod(0o755)
+        up = start(TMPDIR=folder)
+        assert up.process.wait(TIMEOUT_S) == 2
+    assert "is too long (maximum 107 bytes)" in up.output()
     assert not data_dir.path.exists()
 
 

@@ -15,25 +15,26 @@ from typing import Any
 from uuid import uuid4
 
 import msgspec
+import psycopg
 import pytest
 
 from nodes.core.bootstrap import Incarnation
-from nodes.messages import NODE_CODE
+from nodes.messages import NODE_CODE, ObsoleteFormatMarker
 from nodes.runtime.node import open_store
-from nodes.sql.schema import CheckDef, ColumnDef, CreateTable, TableDef
 from nodes.storage.journal import Journal
-from tests.releases import OF_0_3_0
+from tests.releases import PREVIOUS_RELEASE, RECORDED_FORMATS
 from tests.support import bank
 from tests.support.admin import AdminClient
-from tests.support.cluster import HOST, LONG_ELECTION_TIMEOUT, ROOT, LocalCluster, running_cluster, serving
+from tests.support.cluster import HOST, ROOT, LocalCluster, running_cluster
 from tests.support.external_databases import add, send
 from tests.support.logs import log_errors
 from tests.support.rest import ApiClient
 from tests.support.transfers import whole_transfers
-from tests.support.up import Up, ports
+from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
+from tests.support.web import WebServer
 from txstore.client import Cluster
-from txstore.errors import ConstraintViolation, NotSupported
+from txstore.errors import AuthenticationFailed, ConstraintViolation
 from txstore.server.config.data_dir import DataDir
 from txstore.version import VERSION
 
@@ -89,7 +90,6 @@ def startup_error(cluster: LocalCluster, node: int) -> str:
     command = [sys.executable, "-m", "nodes", "serve", "--config", cluster.data_dir(node) / "config.toml"]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert (result.returncode, "Traceback" in result.stderr) == (74, False), result.stderr
-    assert "start the version of txstore that wrote it" in result.stderr
     return result.stderr
 
 
@@ -100,7 +100,7 @@ def violated_sqlstate(client: Cluster, sql: str) -> str:
 
 
 def check_goods(client: Cluster) -> None:
-    """Uses what tests/releases/0.3.0/data.sql has created."""
+    """Uses what tests/releases/0.4.0/data.sql has created."""
     assert list(client.query("SELECT * FROM totals ORDER BY 1")) == [["k1", 14], ["k2", 8]]
     row = client.query("SELECT size::text, price::text, picture FROM goods WHERE code = 'a'")[0]
     assert row == ["small", "1.5", b"\x00\xff"]
@@ -110,69 +110,77 @@ def check_goods(client: Cluster) -> None:
     assert client.execute("INSERT INTO goods (weight) VALUES (1) RETURNING id > 3, stock").rows == [[True, 7]]
 
 
-def test_a_node_of_0_3_0_opens_in_place_splits_and_cannot_go_back(tmp_path: Path) -> None:
+def unpack(name: str, folder: Path) -> None:
+    with tarfile.open(PREVIOUS_RELEASE / name) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
+
+
+def previous_release_can_read(data: Path) -> bool:
+    with closing(Journal(data, on_durable=print, on_failure=print)) as journal:
+        tags = {f"array {msgspec.msgpack.decode(record)[1][0]}" for record in journal.replay()}
+    return tags <= json.loads(RECORDED_FORMATS.read_text())["stored"][0].keys()
+
+
+def test_a_cluster_of_0_4_0_that_was_killed_under_load_opens_in_place_and_cannot_go_back(tmp_path: Path) -> None:
+    unpack("cluster.tar.xz", tmp_path)
+    transfers = json.loads((tmp_path / "transfers.json").read_text())
+    data_dir = DataDir(tmp_path / "var")
+    variables = ports()
+    up = Up(data_dir, "up", "--without-celery", **variables)
+    try:
+        up.wait_ready()
+        with Cluster.connect(**data_dir.client_options(), timeout=TIMEOUT_S) as client:
+            assert whole_transfers(client) - set(transfers["unknown"]) == set(transfers["committed"])
+            check_goods(client)
+        url = f"postgresql://clerk:from-the-release-before@{HOST}:{variables['TXSTORE_SQL_PORT']}/txstore"
+        with psycopg.connect(url) as connection:
+            assert connection.execute("SELECT count(*) FROM audit.changes").fetchone() == (1,)  # by the trigger
+        assert log_errors(data_dir.path) == []
+    finally:
+        terminate(up)
+    assert not previous_release_can_read(data_dir.node_folder(1) / "data")
+
+
+@pytest.mark.parametrize("name", ["cluster.tar.xz", "obsolete.tar.xz"])
+def test_a_backup_of_0_4_0_is_restored(tmp_path: Path, name: str) -> None:
+    unpack(name, tmp_path)
+    with running_cluster(tmp_path / "new", **SINGLE_NODE) as cluster, cluster.client() as client:
+        web = WebServer(cluster, TXSTORE_BACKUPS=str(tmp_path / "backups"))
+        web.prepare()
+        web.manage("restore")
+        check_goods(client)
+
+
+def test_a_form_from_before_0_4_0_is_refused_by_name_and_0_4_0_can_go_on(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", **SINGLE_NODE)
-    with tarfile.open(OF_0_3_0 / "node.tar.xz") as archive:
-        archive.extractall(cluster.data_dir(1))
-    with serving(cluster), cluster.client() as client:
-        cluster.split("s1")
-        check_goods(client)
-        assert log_errors(cluster.directory) == []
-        cluster.kill(1)
-        with closing(Journal(cluster.data_dir(1) / "data", on_durable=print, on_failure=print)) as journal:
-            tags = {f"array {msgspec.msgpack.decode(each)[1][0]}" for each in journal.replay()}
-        assert tags - json.loads((OF_0_3_0 / "stored.json").read_text())[0].keys(), "0.3.0 knows all records"
+    unpack("obsolete.tar.xz", cluster.data_dir(1))
+    assert "(goods_id_seq), and is unchanged. Make a backup with 0.4.0" in startup_error(cluster, 1)
+    assert previous_release_can_read(cluster.data_dir(1) / "data")
+    cluster.terminate()
 
 
-@pytest.mark.long
-def test_a_cluster_of_0_3_0_that_was_killed_under_load_comes_along_and_splits(tmp_path: Path) -> None:
-    cluster = LocalCluster(tmp_path / "cluster", nodes=4, shards=3, constants=LONG_ELECTION_TIMEOUT)
-    cluster.mark_removed(4)
-    with tarfile.open(OF_0_3_0 / "cluster.tar.xz") as archive:
-        archive.extractall(cluster.directory)
-    transfers = json.loads((cluster.directory / "transfers.json").read_text())
-    with serving(cluster), cluster.client() as client:
-        ledger = whole_transfers(client)
-        assert ledger - set(transfers["unknown"]) == set(transfers["committed"])
-        cluster.split("s1", "s2", "s3")
-        assert whole_transfers(client) == ledger
-        check_goods(client)
-        assert log_errors(cluster.directory) == []
+def test_the_handshake_refuses_a_node_with_the_messages_of_0_4_0(tmp_path: Path) -> None:
+    with running_cluster(tmp_path / "cluster", shards=1, restart_s=None) as cluster:
+        cluster.stop(3)
+        cluster.wrapper = (sys.executable, "-m", "tests.sql.node", "txstore.protocol.frames:WIRE_VERSION=8")
+        cluster.start(3)
+        refusal = f"it runs an older version of txstore than {VERSION}"
+        eventually(lambda: refusal in (cluster.data_dir(1) / "log").read_text())
+        with pytest.raises(AuthenticationFailed, match=refusal), cluster.client(3) as client:
+            client.query("SELECT 1")
+        with cluster.client(1) as client:
+            assert 3 not in [node["node"] for node in client.status()["nodes"] if node["up"]]
 
 
-@pytest.mark.long
-def test_a_legacy_table_keeps_a_check_that_postgresql_does_not_know(tmp_path: Path) -> None:
-    """A cluster that 0.3.0 has converted from 0.2.0 has definitions without a script."""
-    columns = (ColumnDef("id", "INT", not_null=True), ColumnDef("price", "DOUBLE PRECISION", True, True, 1.5))
-    table = TableDef(2, "goods", 2, 1, columns, (0,), (0,), (CheckDef("positive", '"price" > 0.0'),))
-    with running_cluster(tmp_path / "cluster", **SINGLE_NODE) as cluster:
-        cluster.stop(1)
-        for path in cluster.data_dir(1).glob("data/engines/s*.db"):
-            with closing(open_store(path.name[:2], path)) as store:
-                store.begin()
-                store.define(CreateTable(table), 1)
-                store.commit()
-        cluster.start(1)
-        cluster.wait_ready()
-        with cluster.client() as client:
-            client.execute("INSERT INTO goods (id) SELECT generate_series(1, 3)")
-            cluster.split("s1", "s2")
-            client.execute("CREATE INDEX ON goods (price)")
-            client.execute("ALTER TABLE goods ADD weight NUMERIC")
-            with pytest.raises(NotSupported, match="create the table anew"):
-                client.execute("ALTER TABLE goods ALTER price TYPE NUMERIC")
-            assert violated_sqlstate(client, "INSERT INTO goods VALUES (4, -1)") == "23514"
-            assert client.query("SELECT count(*), max(price) FROM goods")[0] == [3, 1.5]
-
-
-@pytest.mark.long
-def test_a_node_refuses_a_journal_without_the_format_marker_and_keeps_it(tmp_path: Path) -> None:
+def test_a_node_refuses_a_journal_from_before_0_4_0_and_keeps_it(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path / "cluster", **SINGLE_NODE)
     data = cluster.data_dir(1) / "data"
     append_to_journal(data, NODE_CODE, Incarnation(bytes(16)))
-    (segment,) = data.glob("segment-*")
+    append_to_journal(data, NODE_CODE, ObsoleteFormatMarker())
+    segment = max(data.glob("segment-*"))
     before = segment.read_bytes().rstrip(b"\0")
-    assert "convert the data as docs/how-to/upgrading.md describes" in startup_error(cluster, 1)
+    assert "Upgrade to 0.4.0 first" in startup_error(cluster, 1)
     assert segment.read_bytes().rstrip(b"\0") == before
     cluster.terminate()
 

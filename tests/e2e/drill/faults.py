@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple
 
 from tests.e2e.drill.testbed import ADD, DrillTestbed
-from tests.support import small_disk
+from tests.support import programs, small_disk
 from tests.support.processes import die_with_parent
 
 SYNC_DELAY_US, HOLD_S, TRIES = 300_000, 60, 100
@@ -45,7 +45,7 @@ def hung_node(testbed: DrillTestbed) -> Iterator[str]:
 def slow_disk(testbed: DrillTestbed) -> Iterator[str]:
     calls, pid = "fsync,fdatasync", testbed.cluster.processes[2].pid
     options = f"-qq -f -o /dev/null -e trace={calls} -e inject={calls}:delay_enter={SYNC_DELAY_US} -p {pid}"
-    with subprocess.Popen([*die_with_parent(), "strace", *options.split()]) as tracer:
+    with subprocess.Popen([*die_with_parent(), programs.COMMON_BIN / "strace", *options.split()]) as tracer:
         try:
             yield "the disk of n2 is slow"
         finally:

@@ -95,7 +95,6 @@ class Workload:
         self._end(txn)
 
 
-@pytest.mark.long
 @pytest.mark.fuzz
 def test_histories_are_strictly_serializable_under_kills_pauses_and_partitions(tmp_path: Path, seed: int) -> None:
     with (

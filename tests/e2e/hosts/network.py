@@ -14,6 +14,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from tests.support import programs
 from tests.support.cluster import ROOT
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir
@@ -55,6 +56,7 @@ def set_up(folder: Path) -> None:
         ip address add {CLIENT_IP}/24 dev {BRIDGE}""")
     (folder / "bin/txstore").write_text(f'#!/bin/sh\nexec {sys.executable} {ROOT}/manage.py "$@"\n')
     (folder / "bin/txstore").chmod(0o755)
+    programs.put_on_path()
     os.environ.update(PATH=f"{folder}/bin:{os.environ['PATH']}", HOME=str(folder), TXSTORE_COMPILE="0")
 
 

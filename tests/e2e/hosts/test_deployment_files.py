@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.support import programs
 from tests.support.cluster import ROOT, free_ports
 from tests.support.waiting import eventually
 from txstore.server.config.authority import Authority
 from txstore.server.config.data_dir import DataDir
 
 MANIFESTS = ROOT / "docker/kubernetes/txstore.yaml"
-KUBERNETES = ROOT / ".venv/kubernetes"
 
 
 def run(*command: object, **variables: str) -> tuple[int, str]:
@@ -26,6 +26,7 @@ def run(*command: object, **variables: str) -> tuple[int, str]:
     return result.returncode, result.stderr
 
 
+@pytest.mark.system
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     """It also checks that the program exists, so the unit gets one that does."""
     text = (ROOT / "docker/systemd/txstore.service").read_text()
@@ -33,6 +34,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     assert run("systemd-analyze", "verify", "--recursive-errors=no", unit) == (0, "")
 
 
+@pytest.mark.system
 def test_haproxy_accepts_its_configuration(tmp_path: Path) -> None:
     text = (ROOT / "docker/haproxy/haproxy.cfg").read_text()
     for number in (1, 2, 3):
@@ -58,6 +60,7 @@ def test_only_the_first_pod_creates_a_cluster_and_only_without_a_token(tmp_path:
 
 @pytest.mark.long
 def test_the_api_server_of_kubernetes_accepts_the_manifests(tmp_path: Path) -> None:
+    kubernetes = programs.installed("kubernetes", "kubernetes-server=1.34", "kubernetes-client", "etcd")
     etcd, peers, port = free_ports(3)
     (key := tmp_path / "key.pem").write_text(Authority.generate().text)
     (tmp_path / "users").write_text("secret,admin,1,system:masters\n")
@@ -68,11 +71,11 @@ def test_the_api_server_of_kubernetes_accepts_the_manifests(tmp_path: Path) -> N
         f" --advertise-address=10.43.0.1 --token-auth-file=users --service-account-issuer=test"
         f" --service-account-key-file={key} --service-account-signing-key-file={key}",
     ]
-    kubectl = [KUBERNETES / "bin/kubectl", f"--server=https://127.0.0.1:{port}", "--token=secret"]
+    kubectl = [kubernetes / "kubectl", f"--server=https://127.0.0.1:{port}", "--token=secret"]
     kubectl += ["--insecure-skip-tls-verify", f"--cache-dir={tmp_path}"]
     with ExitStack() as stack:
         for program, *arguments in map(str.split, servers):
-            server = stack.enter_context(subprocess.Popen([KUBERNETES / "bin" / program, *arguments], cwd=tmp_path))
+            server = stack.enter_context(subprocess.Popen([kubernetes / program, *arguments], cwd=tmp_path))
             stack.callback(server.kill)
         eventually(lambda: run(*kubectl, "get", "--raw=/readyz")[0] == 0)
         assert run(*kubectl, "label", "namespace/default", "pod-security.kubernetes.io/warn=restricted") == (0, "")

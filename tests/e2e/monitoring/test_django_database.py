@@ -1,4 +1,4 @@
-"""Tests Django's own database with real processes: one SQLite file with many writers, and the import of PostgreSQL."""
+"""Tests Django's own database with real processes: one SQLite file with many writers, and its brokers."""
 
 from __future__ import annotations
 
@@ -23,8 +23,6 @@ from tests.support.rest import ApiClient
 from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir, Topology
-
-pytestmark = pytest.mark.long
 
 # Writes what the web server, worker and beat write, without pauses: check results, sessions, schedules and thinning.
 WRITER = """
@@ -67,20 +65,6 @@ def environment(data_dir: DataDir, **variables: str) -> dict[str, str]:
     }
 
 
-@pytest.fixture(scope="module")
-def url(request: pytest.FixtureRequest) -> str:
-    """Returns a DATABASE_URL for the tests' PostgreSQL server."""
-    found = dict(part.split("=") for part in request.getfixturevalue("postgres").split())
-    return f"postgres://{found['user']}@{found['host']}:{found['port']}/{found['dbname']}"
-
-
-def database(url: str, name: str) -> str:
-    """Creates a database on that server and returns its URL."""
-    with psycopg.connect(url, autocommit=True) as connection:
-        connection.execute(f"CREATE DATABASE {name}")
-    return url.rpartition("/")[0] + f"/{name}"
-
-
 @pytest.mark.alone
 def test_many_processes_write_one_database_and_none_finds_it_locked(tmp_path):
     """SQLite has no queue for its lock, so on a busy machine a writer can wait for longer than its 20 s."""
@@ -109,43 +93,22 @@ def prepare(env: dict[str, str]) -> None:
     subprocess.run(command, env=env, check=True, timeout=TIMEOUT_S)
 
 
-FORMER_VERSION = """
-import django
-from django.conf import settings
-settings.DATABASES = {"default": settings.FORMER_DATABASE}
-django.setup()
-from django.contrib.auth.models import Group, User
-from django.core.management import call_command
-from knox.models import AuthToken
-from monitoring.models import CheckResult
-call_command("migrate", verbosity=0)
-call_command("migrate", "txstore", "0006", verbosity=0)
-user = User.objects.create_user("alice", password="from-before")
-user.groups.add(Group.objects.get(name="readers"))
-CheckResult.objects.create(check_name="old", at=user.date_joined, took_ms=1, samples=[{"a": 1}])
-print(AuthToken.objects.create(user)[1])
-"""
-
-
-def test_the_database_of_database_url_is_imported_once_and_neither_it_nor_redis_is_needed(url, tmp_path):
-    data_dir, variables = new_data_dir(tmp_path / "cluster"), ports()
-    db_url = database(url, "former")
-    command = [sys.executable, "-c", FORMER_VERSION]
-    token = subprocess.check_output(command, env=environment(data_dir, DATABASE_URL=db_url), text=True).strip()
+@pytest.mark.long
+def test_the_store_serves_while_redis_hangs(tmp_path):
+    data_dir = new_data_dir(tmp_path / "cluster")
+    variables = ports()
     with socket.create_server(("127.0.0.1", 0), backlog=1_000) as hanging:
-        at = f"127.0.0.1:{hanging.getsockname()[1]}"
-        redis = {"TXSTORE_BROKER_URL": f"redis://{at}/0", "TXSTORE_CACHE_URL": f"redis://{at}/1"}
-        for services in ({"DATABASE_URL": f"{db_url}?pool=true"}, {"DATABASE_URL": f"postgres://{at}/d", **redis}):
-            up = Up(data_dir, **variables, **services)
-            try:
-                up.wait_ready()
-                assert ApiClient(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", token).rows("SELECT 1") == [[1]]
-                sql_url = f"postgresql://alice:from-before@127.0.0.1:{variables['TXSTORE_SQL_PORT']}/txstore"
-                with psycopg.connect(sql_url) as connection:
-                    assert connection.execute("SELECT 1").fetchall() == [(1,)]
-            finally:
-                terminate(up)
-    assert count_results(data_dir, "samples ->> '$[0].a' = 1") == 1
+        redis_url = f"redis://127.0.0.1:{hanging.getsockname()[1]}"
+        up = Up(data_dir, **variables, TXSTORE_BROKER_URL=f"{redis_url}/0", TXSTORE_CACHE_URL=f"{redis_url}/1")
+        try:
+            up.wait_ready()
+            api = ApiClient(f"127.0.0.1:{variables['TXSTORE_WEB_PORT']}", data_dir.api_token())
+            assert api.rows("SELECT 1") == [[1]]
+            sql_url = f"postgresql://admin@127.0.0.1:{variables['TXSTORE_SQL_PORT']}/txstore"
+            with psycopg.connect(sql_url, password=data_dir.admin_password()) as connection:
+                assert connection.execute("SELECT 1").fetchall() == [(1,)]
+        finally:
+            terminate(up)
 
 
 def count_results(data_dir: DataDir, condition: str = "true") -> int:
@@ -169,6 +132,7 @@ def worker_and_beat(env: dict[str, str], folder: Path) -> Iterator[dict[str, Pat
             process.wait()
 
 
+@pytest.mark.long
 def test_worker_and_beat_wait_for_the_migration_and_then_go_on(tmp_path):
     env = environment(data_dir := new_data_dir(tmp_path / "cluster"))
     with worker_and_beat(env, tmp_path) as logs:

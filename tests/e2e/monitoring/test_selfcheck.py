@@ -21,8 +21,6 @@ from tests.support.waiting import TIMEOUT_S
 from tests.support.web import WebServer
 from txstore.server.config.data_dir import DataDir, Topology
 
-pytestmark = pytest.mark.long
-
 RUNS = 8
 
 INSERT_RESULTS = """
@@ -88,6 +86,7 @@ def test_it_reports_each_workload_and_drops_its_tables(
     assert all(state == "ok" and happened > 0 for _, state, happened in verdicts)
 
 
+@pytest.mark.long
 def test_invalid_options_are_refused_before_anything_is_done(local_cluster: LocalCluster) -> None:
     for options, message in (
         (["--workloads", "elle"], "no workload is called 'elle'"),
@@ -100,6 +99,7 @@ def test_invalid_options_are_refused_before_anything_is_done(local_cluster: Loca
         assert "Nothing was done" in output
 
 
+@pytest.mark.long
 def test_an_unreachable_cluster_is_reported(tmp_path: Path) -> None:
     status, output = run_failing(tmp_path / "nowhere")
     assert (status, "No cluster answers" in output) == (2, True)
@@ -109,6 +109,7 @@ def test_an_unreachable_cluster_is_reported(tmp_path: Path) -> None:
     assert (status, "No cluster answers" in output) == (2, True)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("output")
 @pytest.mark.parametrize(("width", "theme"), [(1440, "light"), (390, "dark")])
 def test_the_admin_shows_the_verdicts_and_the_cycle(web: WebServer, browser: Browser, width: int, theme: str) -> None:

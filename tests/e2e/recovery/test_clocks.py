@@ -38,7 +38,7 @@ def pay(cluster: ClockedCluster, client: Cluster, key: str) -> Reply:
     return client.submit(Request(statements, TIMEOUT_MS, key=key))
 
 
-@pytest.mark.long
+@pytest.mark.system
 def test_a_payment_happens_once_under_its_key_however_clocks_are_set(cluster: ClockedCluster) -> None:
     key = str(uuid4())
     with cluster.client() as client:

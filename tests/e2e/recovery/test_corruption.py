@@ -63,7 +63,6 @@ def read_all(client: Cluster) -> dict[int, str]:
 @pytest.mark.parametrize(
     "damage", [flip_bits, long(truncate), long(Path.unlink)], ids=["changed", "cut off", "deleted"]
 )
-@pytest.mark.long
 def test_a_node_whose_stores_are_damaged_gets_them_from_the_others(
     cluster: LocalCluster, damage: Callable[[Path], None]
 ) -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.cluster import REQUEST_S, running_cluster
 from tests.support.waiting import eventually
 from txstore.client import Cluster
@@ -14,7 +12,6 @@ from txstore.protocol import ids
 ADD = "UPDATE counter SET value = value + 1 WHERE id = 1"
 
 
-@pytest.mark.long
 def test_sessions_use_a_new_node_and_outlive_the_only_node_that_they_were_given(tmp_path: Path) -> None:
     with (
         running_cluster(tmp_path, shards=2) as cluster,

@@ -86,6 +86,7 @@ def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path
     assert (disk / "reserve").stat().st_size > 0
 
 
+@pytest.mark.system
 def test_on_a_full_disk_reads_go_on_and_writes_are_refused_until_there_is_room(disk: Path) -> None:
     with running_cluster(disk / "cluster", constants=SMALL) as cluster, cluster.client() as client:
         writer = Writer(client)

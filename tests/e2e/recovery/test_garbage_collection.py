@@ -56,7 +56,6 @@ def counter_values(client: Cluster) -> set[int]:
     return {value for _, value in client.query(bank.READ_COUNTERS)}
 
 
-@pytest.mark.long
 def test_a_node_that_was_away_for_longer_than_logs_are_kept_installs_snapshots(cluster: LocalCluster) -> None:
     last_slots = {group: replica["last_slot"] for group, replica in replicas_of(cluster, 3).items()}
     cluster.kill(3)

@@ -51,7 +51,6 @@ def voters(client: Cluster) -> dict[str, set[int]]:
     return {group["group"]: set(group["members"]) for group in client.status()["groups"]}
 
 
-@pytest.mark.long
 def test_a_node_that_is_dead_for_good_is_replaced_under_load_and_nothing_is_lost(cluster: LocalCluster) -> None:
     cluster.mark_removed(2)
     with cluster.operator() as client:

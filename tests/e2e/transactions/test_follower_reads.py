@@ -15,8 +15,6 @@ from txstore.client import Cluster
 from txstore.errors import BadRequest, Unavailable
 from txstore.protocol.requests import Reply
 
-pytestmark = pytest.mark.long
-
 ROWS = range(1, 41)
 ALL = "SELECT id, value FROM near ORDER BY id"
 
@@ -58,6 +56,7 @@ def others_paused(cluster: LocalCluster, node: int) -> Iterator[None]:
             cluster.resume(other)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("node", [1, 3])
 def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
     local_cluster: LocalCluster, insert_ts: int, node: int
@@ -82,6 +81,7 @@ def test_a_node_answers_from_its_replicas_while_all_others_are_stopped(
         assert after.results[0].rows == [[id, value] for id in ROWS]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("node", [1, 3])
 def test_a_node_rereads_a_closed_timestamp_while_all_others_are_stopped(
     local_cluster: LocalCluster, insert_ts: int, node: int
@@ -96,6 +96,7 @@ def test_a_node_rereads_a_closed_timestamp_while_all_others_are_stopped(
                 client.query(ALL, timeout=1, as_of=later + (1 << 20))
 
 
+@pytest.mark.long
 def test_a_replica_that_is_too_stale_does_not_answer(local_cluster: LocalCluster, insert_ts: int) -> None:
     with local_cluster.client(2) as client:
         until_served_locally(client, insert_ts)
@@ -121,6 +122,7 @@ def test_a_session_sees_its_own_writes_at_every_node(local_cluster: LocalCluster
         client.close()
 
 
+@pytest.mark.long
 def test_conflicting_or_invalid_options_are_refused(local_cluster: LocalCluster, insert_ts: int) -> None:
     with local_cluster.client() as client:
         with pytest.raises(BadRequest, match="max_staleness_ms reads the past"):
@@ -137,6 +139,7 @@ def test_conflicting_or_invalid_options_are_refused(local_cluster: LocalCluster,
         assert client.query(ALL, as_of=insert_ts, session_token=insert_ts).session_token == insert_ts
 
 
+@pytest.mark.long
 def test_a_token_never_goes_back(local_cluster: LocalCluster) -> None:
     """This also holds for a write that changes nothing on a quiet shard, and for the repeat of an old key."""
     key = str(uuid4())

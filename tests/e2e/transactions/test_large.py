@@ -13,8 +13,6 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, Transaction
 from txstore.errors import DID_NOT_HAPPEN, ConstraintViolation, StoreError
 
-pytestmark = pytest.mark.long
-
 ROWS = 30_000  # on two shards
 BULK_S = 150
 LOADED = [ROWS, str(ROWS)]
@@ -79,6 +77,7 @@ def test_it_sees_its_own_writes_and_others_see_them_from_its_commit_on(client: C
     assert client.query(large_transactions.TOTALS, as_of=txn.reply.commit_ts)[0] == [ROWS - 1, str(2 * ROWS - 2)]
 
 
+@pytest.mark.long
 def test_one_request_changes_all_rows_and_their_index_or_none(client: Cluster) -> None:
     client.execute("CREATE INDEX ON events (amount)", timeout=BULK_S)
     with pytest.raises(ConstraintViolation):
@@ -88,6 +87,7 @@ def test_one_request_changes_all_rows_and_their_index_or_none(client: Cluster) -
     assert list(client.query("SELECT id FROM events WHERE amount = 1")) == [[1]]
 
 
+@pytest.mark.long
 def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
     local_cluster: LocalCluster, client: Cluster
 ) -> None:
@@ -110,6 +110,7 @@ def test_leaders_are_killed_while_it_spills_and_while_that_is_undone(
     assert_on_every_node(local_cluster, LOADED)
 
 
+@pytest.mark.long
 def test_all_nodes_are_killed_as_it_commits(local_cluster: LocalCluster, client: Cluster) -> None:
     with client.transaction(timeout=TIMEOUT_S) as txn:
         txn.execute(large_transactions.UPDATE)
@@ -119,6 +120,7 @@ def test_all_nodes_are_killed_as_it_commits(local_cluster: LocalCluster, client:
     assert_on_every_node(local_cluster, [ROWS, str(2 * ROWS)])
 
 
+@pytest.mark.long
 def test_a_replica_gets_a_copy_of_a_store_with_spills(local_cluster: LocalCluster) -> None:
     leaders = {local_cluster.leader_of(shard) for shard in ("s1", "s2")}
     follower = min(set(local_cluster.node_ids) - leaders)

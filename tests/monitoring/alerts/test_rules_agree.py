@@ -164,6 +164,7 @@ def promtool_case(scrapes: list[list[Sample]], alert: str) -> dict[str, Any]:
     }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("part", sampled(range(4), 4))
 def test_prometheus_raises_the_same_alerts(tmp_path, part):
     assert {alert.partition(" ")[0] for _, alert in SCENARIOS} == {"", *(check.name for check in EXPORTED)}

@@ -5,20 +5,20 @@ The newest version of each row and definition wins, so the files can be replayed
 *Invariant*: a snapshot exists only once every file that it needs has been read and verified.
 """
 
+from __future__ import annotations
+
 import hashlib
 import sqlite3
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import Protocol
 
 import msgspec
 
 from txstore.client import Cluster
 from txstore.client.bulk.records import Record
 from txstore.client.loading import Progress
-from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError, Inventory, Segment
@@ -34,22 +34,6 @@ ON CONFLICT (id, key) DO UPDATE SET ts = excluded.ts, row = excluded.row WHERE e
 _ROWS = "SELECT row FROM versions WHERE id = ? AND row IS NOT NULL ORDER BY key"
 
 
-class Snapshot(Protocol):
-    """Holds what a restore writes. Its methods take the ids of the `definitions`, and may run in several threads."""
-
-    ts: int
-    definitions: list[SchemaObject]
-
-    def records(self, table: int) -> Iterator[Record]:
-        """Yields the rows, always in the same order."""
-
-    def sequence(self, id: int) -> tuple[int, bool]:
-        """Returns the arguments of `setval`."""
-
-    def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
-        """Reads the restored table, and returns whether it has the same rows."""
-
-
 @contextmanager
 def replay(
     inventory: Inventory, ts: int, jobs: ParallelJobs, table: str = "", database: str = ""
@@ -63,7 +47,7 @@ def replay(
                 catalog = _replay(db, inventory, ts, jobs, table, database)
         except sqlite3.Error as error:
             raise BackupError(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
-        yield ReplayedSnapshot(ts, catalog, path)
+        yield Snapshot(ts, catalog, path)
 
 
 def _replay(
@@ -91,8 +75,8 @@ def _encoded(row: RowVersion) -> bytes | None:
     return None if row.values is None else msgspec.msgpack.encode(row.values)
 
 
-class ReplayedSnapshot:
-    """Implements Snapshot."""
+class Snapshot:
+    """Holds what a restore writes. Its methods take the ids of the `definitions`, and may run in several threads."""
 
     def __init__(self, ts: int, catalog: dict[int, DefinitionVersion], path: Path) -> None:
         self.ts = ts
@@ -101,16 +85,19 @@ class ReplayedSnapshot:
         self._path = path
 
     def records(self, table: int) -> Iterator[Record]:
+        """Yields the rows, always in the same order."""
         columns = self._catalog[table].columns
         names = tuple(each.name for each in columns)
         for number, values in enumerate(self._rows(table), 1):
             yield Record(number, names, _as_json(columns, values))
 
     def sequence(self, id: int) -> tuple[int, bool]:
+        """Returns the arguments of `setval`."""
         last_value, is_called = next(self._rows(id), [each.missing_value for each in self._catalog[id].columns])
         return int(str(last_value)), is_called == "1"
 
     def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
+        """Reads the restored table, and returns whether it has the same rows."""
         return digest(_read_back(cluster, restored, progress)) == digest(each.text for each in self.records(table))
 
     def _rows(self, id: int) -> Iterator[list[str | None]]:

@@ -2,15 +2,14 @@
 
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
-from txstore.server.backups import dump, envelope, legacy, schema, transactions
+from txstore.server.backups import dump, schema, transactions
 from txstore.server.backups.archive import HEAD, ID, SECOND, Archive, BackupError, Inventory, Segment, Span
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot, replay
@@ -56,18 +55,11 @@ class TargetFinder:
         running one only if it `prefers_running`."""
         target, found = self._target, self._inventories()
         is_newest = not (target.ts or target.before)
-        old = (
-            legacy.find_backups(Path(self._archive.location))
-            if is_newest and not (target.cluster or target.database)
-            else []
-        )
-        if not found and not old:
+        if not found:
             raise BackupError(f"{self._archive.location} has no backup{'' if target == Target() else ' that fits'}")
         points = [(each, ts) for each in found if (ts := self._timestamp(each)) or not target.before]
-        if len(points) + len(old) > 1 or (target == Target() and not prefers_running):
+        if len(points) > 1 or (target == Target() and not prefers_running):
             points = self._narrow(points, prefers_running)
-        if old and not points:
-            return str(old[0]), nullcontext(self._open_legacy(old))
         if len(points) != 1:
             raise BackupError(self._explain([each for each, _ in points], found))
         inventory, ts = points[0]
@@ -110,13 +102,6 @@ class TargetFinder:
             time.sleep(POLL_S)
             inventory = inventory.timeline.inventory()
         return inventory
-
-    def _open_legacy(self, backups: list[Path]) -> Snapshot:
-        if len(backups) > 1:
-            raise BackupError(f"there are backups of several clusters, so name one: {', '.join(map(str, backups))}")
-        if self._archive.key:
-            raise BackupError(f"{backups[0]} {envelope.NOT_ENCRYPTED}")
-        return legacy.LegacySnapshot(backups[0], self._target.table)
 
     def _explain(self, fitting: list[Inventory], found: list[Inventory]) -> str:
         ranges = "; ".join(f"{each.timeline.cluster} can restore {each.describe()}" for each in fitting or found)

@@ -264,11 +264,11 @@ class DataDir:
             raise DataDirError(f"{file or self.authority_file} cannot be used: {error}.") from error
 
     def create_certificates(self) -> None:
-        """Creates the authority and the certificates, also in place of the plain secrets of txstore 0.3. Certificates
-        that are here without an authority come from the operator, and are left alone."""
+        """Creates the authority and the certificates. Certificates that are here without an authority come from the
+        operator, and are left alone."""
         from txstore.server.config.authority import Authority
 
-        if not self.authority_file.exists() and "-----BEGIN " not in _text_of(self.node_secret_file):
+        if not self.authority_file.exists() and not self.node_secret_file.exists():
             write_atomically(self.authority_file, Authority.generate().text)
         self.renew_certificates()
 
@@ -327,6 +327,7 @@ class DataDir:
             return
         # A first `up` that was killed in its first moments may have left these. A new volume has the last one.
         leftovers = {self.pid_file, *(self.path / name for name in ("home.toml.new", "host.json.new", "lost+found"))}
+        leftovers.add(self.path / ".cache")  # it may have PostgreSQL, if this is also the user's home
         if not self.path.is_dir() or any(file not in leftovers for file in self.path.iterdir()):
             message = f"{self.path} is not empty and not a txstore data directory: name another one in TXSTORE_HOME."
             raise DataDirError(message)

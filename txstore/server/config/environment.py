@@ -23,7 +23,6 @@ from environ import Env
 
 from txstore.server.config.data_dir import DataDir, Host
 
-POSTGRES_SCHEMES = ("postgres", "postgresql")
 REDIS_SCHEMES = ("redis", "rediss")
 SMTP_PORTS = {"smtp": 25, "smtp+tls": 587, "smtp+ssl": 465}
 MIN_PASSWORD_LENGTH = 20
@@ -39,21 +38,6 @@ def database(data_dir: DataDir) -> dict[str, Any]:
     # Several processes write the file, so each transaction waits for the write lock at its start (IMMEDIATE).
     options = {"transaction_mode": "IMMEDIATE", "timeout": SQLITE_BUSY_TIMEOUT_S}
     return {"ENGINE": "txstore.server.state", "NAME": data_dir.database_file, "OPTIONS": options}
-
-
-def former_database(environment: Mapping[str, str]) -> dict[str, Any] | None:
-    """Returns the settings of the PostgreSQL in DATABASE_URL, which is imported once, or None."""
-    if not (url := environment.get("DATABASE_URL")):
-        return None
-    _require_scheme("DATABASE_URL", url, POSTGRES_SCHEMES, "postgres://USER:PASSWORD@HOST:PORT/NAME")
-    try:
-        config: dict[str, Any] = Env.db_url_config(url)
-    except ValueError as error:
-        raise ImproperlyConfigured(f"DATABASE_URL cannot be read: {error}.") from error
-    if not config["NAME"]:
-        raise ImproperlyConfigured("DATABASE_URL names no database: postgres://USER:PASSWORD@HOST:PORT/NAME.")
-    options = {"connect_timeout": CONNECT_S, **config.get("OPTIONS", {})}
-    return {**config, "OPTIONS": {**options, "pool": False}}
 
 
 def broker(environment: Mapping[str, str], data_dir: DataDir) -> dict[str, Any]:
@@ -258,7 +242,6 @@ def web_limits(environment: Mapping[str, str]) -> WebLimits:
 
 
 SECRET_VARIABLES = (
-    "DATABASE_URL",
     "TXSTORE_BACKUP_KEY",
     "TXSTORE_BROKER_URL",
     "TXSTORE_CACHE_URL",

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from nodes import compiled
-from nodes.compile import missing_tool
+from nodes.compile import obstacle
 from txstore.server.launcher.supervisor import Program, die_with_parent
 
 COMPILE = (sys.executable, "-m", "nodes.compile")
@@ -25,19 +25,11 @@ def programs(log: Path, environment: Mapping[str, str], report: Callable[[str], 
         return []
     if compiled.output_dir().is_dir():
         return []
-    if reason := _obstacle():
+    if reason := obstacle():
         report(f"The nodes run interpreted, which is slower, because {reason}")
         return []
     report("Compiling the nodes in the background for their next start; this takes a few minutes.")
     return [Program("compiler", [sys.executable, "-m", __name__, *COMPILE], log, restart_s=None, success_message=DONE)]
-
-
-def _obstacle() -> str | None:
-    if not (compiled.ROOT / "manage.py").is_file():
-        return "only a checkout can compile them. Use a checkout or the Docker image for full speed."
-    if not os.access(compiled.ROOT, os.W_OK):
-        return f"this user may not write to {compiled.ROOT}. Run `make compiled` as its owner."
-    return missing_tool()
 
 
 def run_in_background(command: list[str]) -> int:
@@ -48,7 +40,7 @@ def run_in_background(command: list[str]) -> int:
     with suppress(OSError):  # a container may forbid these
         os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
         Path("/proc/self/oom_score_adj").write_text("1000")  # the kernel should kill the compiler rather than a node
-    return subprocess.call(command, umask=0o022)  # `up` makes private files, but all users of the checkout need these
+    return subprocess.call(command)
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ from importlib.util import find_spec
 
 from django.apps import apps
 from django.db import DatabaseError, InterfaceError, connection
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 
 from txstore.server.config.data_dir import DataDirError
@@ -19,10 +18,10 @@ POLL_S = 0.5
 logger = logging.getLogger(__name__)
 
 
-def check_not_newer(database: BaseDatabaseWrapper = connection) -> None:
+def check_not_newer() -> None:
     """Raises DataDirError if a newer version of txstore has migrated the database."""
     labels = {app.label for app in apps.get_app_configs() if app.name.startswith(("txstore", "monitoring"))}
-    for label, name in sorted(MigrationRecorder(database).applied_migrations().keys() - _migrations_on_disk()):
+    for label, name in sorted(MigrationRecorder(connection).applied_migrations().keys() - _migrations_on_disk()):
         if label in labels:
             message = f"Django's database has the migration {label}.{name}, which txstore {VERSION} does not know"
             raise DataDirError(f"{message}: start the version of txstore that wrote it.")
@@ -42,7 +41,6 @@ def wait_until_migrated() -> None:
         if reason != logged:
             logger.warning("waiting for Django's database: %s", reason)
         logged = reason
-        connection.close()  # an import replaces the file
         time.sleep(POLL_S)
     connection.close()
 

@@ -1,7 +1,8 @@
 """Keeps programs running, and stops all of them when the supervisor stops.
 
 If a program keeps dying soon after its start, the restart delay doubles from `restart_s` up to `restart_s_max`. With
-`restart_s` None, the program stays down.
+`restart_s` None, the program stays down. A program *cannot start* if its first START_ATTEMPTS processes all fail by
+themselves within STARTUP_S. The supervisor then reports what the last one has printed, and its caller decides.
 
 *Invariants*: a child never outlives the supervisor, even after kill -9, because the kernel ends it (PR_SET_PDEATHSIG).
 Grandchildren call `die_with_parent` too. Each child leads a process group, which is killed before the child's pid can
@@ -33,6 +34,10 @@ PR_SET_PDEATHSIG = 1
 MAX_LOG_BYTES = 10 * 1024 * 1024
 STOP_S = 5.0
 MIN_UPTIME_S = 10.0
+STARTUP_S = 60.0  # on a busy machine, a program needs many seconds just for its imports
+START_ATTEMPTS = 3
+CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGSEGV, signal.SIGSYS)
+REASON_LINES = 12
 POLL_INTERVAL_S = 1.0
 EXIT_POLL_S = 0.02  # no signal reports the end of a grandchild
 RUNNING, DOWN, DONE = "running", "down", "done"
@@ -68,6 +73,7 @@ class ProgramState:
     exits: int = 0
     last_exit: str = ""
     code: int | None = None
+    cannot_start: bool = False
 
 
 class Supervisor:
@@ -149,6 +155,9 @@ class _Child:
         self._delay_s = program.restart_s or 0.0
         self._is_external = self._has_pid_file = False
         self._last_error = ""
+        # True once a process has got past the start. A task that runs once is not judged, because nothing needs it.
+        self._has_started = bool(program.success_message)
+        self._log_offset = 0  # where the output of the current process begins
 
     def poll(self) -> None:
         """Does the work that is due. If the disk is full or descriptors run out, it retries in a second."""
@@ -168,6 +177,8 @@ class _Child:
         """Notices an exit, starts the next process, writes its pid file, and rotates the log."""
         if self._process and not self.is_alive():
             self._on_exit(now)
+        if self._process and not self._has_started and now - self._started_at > STARTUP_S:
+            self._mark_started()
         if not self._process and self._due_at is not None and self._due_at <= now:
             if self._runs_externally():
                 self._due_at = now + POLL_INTERVAL_S
@@ -219,6 +230,7 @@ class _Child:
     def _start(self, now: float) -> None:
         supervisor = os.getpid()
         with self.program.log.open("ab") as log:
+            self._log_offset = log.tell()
             self._process = subprocess.Popen(
                 self.program.command,
                 env=self._environment,
@@ -246,6 +258,8 @@ class _Child:
         how = f"ended with {code}" if code >= 0 else f"was ended by {signal.Signals(-code).name}"
         self.state = replace(self.state, exits=self.state.exits + 1, last_exit=how, code=code)
         self._enter(DOWN)
+        if not self._has_started:
+            self._judge_start(code)
         if self.program.restart_s is None or code == self.program.final_code:
             self._due_at = None
             self._report(f"{self.program.name} {how} and stays down; its log is {self.program.log}")
@@ -255,6 +269,25 @@ class _Child:
         self._delay_s = max(self._delay_s, self.program.restart_s)
         self._due_at = now + self._delay_s
         self._report(f"{self.program.name} {how}, starts again in {self._delay_s:g} s; its log is {self.program.log}")
+
+    def _mark_started(self) -> None:
+        self._has_started = True
+        self.state = replace(self.state, cannot_start=False)
+
+    def _judge_start(self, code: int) -> None:
+        if code <= 0 and -code not in CRASH_SIGNALS:  # somebody has stopped it
+            self._mark_started()
+            return
+        attempts = 1 if self.program.restart_s is None else START_ATTEMPTS
+        if self.state.exits == attempts and code != self.program.final_code:
+            self.state = replace(self.state, cannot_start=True)
+            self._report("\n  ".join([f"{self.program.name} cannot start:", *self._last_output()]))
+
+    def _last_output(self) -> list[str]:
+        lines = []
+        with suppress(OSError):
+            lines = self.program.log.read_bytes()[self._log_offset :].decode(errors="replace").strip().splitlines()
+        return lines[-REASON_LINES:] or [f"It {self.state.last_exit}, and wrote nothing to its log."]
 
 
 def is_locked(lock: Path | None) -> bool:

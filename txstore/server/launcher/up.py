@@ -8,8 +8,10 @@ it was created with. Every program listens on 127.0.0.1, unless the data directo
 
 import fcntl
 import os
+import re
 import socket
 import ssl
+import subprocess
 import sys
 import time
 import tomllib
@@ -57,6 +59,10 @@ HOST_PORTS = {f"{name}_port": f"TXSTORE_{name.upper()}_PORT" for name in ("agent
 
 class NotAMember(Exception):
     """This host's node was removed from its cluster, or has lost its data."""
+
+
+class CannotStart(Exception):
+    """A program that the cluster needs has failed at each of its starts."""
 
 
 @dataclass(frozen=True)
@@ -247,6 +253,16 @@ def is_free(port: int) -> bool:
         return True
 
 
+def install_postgres() -> None:
+    """Installs the nodes' PostgreSQL if it is missing. Raises DataDirError if that fails, or if it does not start."""
+    command = [sys.executable, "-m", "nodes", "install-postgres"]
+    environment = {**os.environ, **python_path_variables(os.environ)}
+    result = subprocess.run(command, env=environment, stderr=subprocess.PIPE, text=True)
+    if result.returncode:
+        reason = result.stderr.strip() or f"`{' '.join(command)}` ended with {result.returncode}"
+        raise DataDirError(f"{reason.removesuffix('.')}.")
+
+
 def lock(data_dir: DataDir) -> TextIO:
     """Locks the data directory for this process. The lock lasts while the returned file is open."""
     data_dir.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -311,7 +327,8 @@ def _services(data_dir: DataDir, with_celery: bool) -> list[Program]:
 
 def environment_for(data_dir: DataDir, options: UpOptions, inherited: Mapping[str, str]) -> dict[str, str]:
     """Returns the programs' environment: the caller's, plus this data directory and its port, with absolute paths."""
-    files = {*(f"{name}_FILE" for name in secret_files.SECRET_VARIABLES), *CERTIFICATE_FILES} & inherited.keys()
+    files = {*(f"{name}_FILE" for name in secret_files.SECRET_VARIABLES), *CERTIFICATE_FILES, "TXSTORE_POSTGRES"}
+    files &= inherited.keys()
     scheme = "https" if data_dir.host() or tls.own_files(tls.WEB, inherited) else "http"
     return {
         "TXSTORE_SERVERS": f"{scheme}://127.0.0.1:{options.web_port},postgresql://127.0.0.1:{options.sql_port}",
@@ -374,6 +391,18 @@ def check_is_member(host: Host | None, states: list[ProgramState]) -> None:
             f"{states[0].name} no longer belongs to the cluster, so this host has stopped; {states[0].log} says why."
             f" To use the host again, run `{MANAGE} reset`, and join with a new token."
         )
+
+
+def check_started(host: Host | None, states: list[ProgramState]) -> None:
+    """Raises CannotStart if a program cannot start, unless it is a node that the others can do without.
+
+    Replacing a node that has lost its disk needs a running cluster, so that node must not take the others along.
+    """
+    failed = [state.name for state in states if state.cannot_start]
+    nodes = {state.name for state in states if re.fullmatch(r"n\d+", state.name)}
+    tolerated = len(nodes) - 1 if host else (len(nodes) - 1) // 2  # a host's majority is on the other hosts
+    if failed and (not nodes.issuperset(failed) or len(failed) > tolerated):
+        raise CannotStart(f"txstore has ended, because {', '.join(failed)} cannot start. The reason is printed above.")
 
 
 class ReadinessReporter:

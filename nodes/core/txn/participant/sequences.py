@@ -154,7 +154,7 @@ class SequenceServer:
                     self._respond(request, None)
             return
         if reservation.state is None:
-            reservation.state = sequences.from_row(sequence, outcome.rows[1].rows[0])
+            reservation.state = sequences.from_row(outcome.rows[1].rows[0])
         reservation.left += reservation.added
         if reservation.is_closing:
             self._close(reservation)

@@ -28,6 +28,7 @@ class Command(HostCommand):
         topology = up.topology_of_hosts(os.environ)
         variables = shared_settings.of(with_secret_files(os.environ))
         ca = setup.read_authority(authority) if authority else ""
+        up.install_postgres()
         with creating(data_dir):
             setup.create_first(data_dir, host, topology, variables, ca)
             self.stdout.write(

@@ -31,6 +31,7 @@ class Command(HostCommand):
         token = JoinToken.parse(options["token"] or os.environ.get(TOKEN_VARIABLE, ""))
         address = options["address"] or setup.own_address(token.agent)
         host = up.new_host(os.environ, address, options["name"], options["nodes"], options["zone"])
+        up.install_postgres()  # before the cluster expects this host
         response = self._request(token, replace(host, replaces=options["replace"]), options["timeout"])
         with creating(data_dir):
             setup.create(data_dir, response)

@@ -9,8 +9,7 @@ from django.core.management.base import BaseCommand
 from django.db import connection
 
 from monitoring.models import IDS_PER_HOST, Alert, HealthEvent
-from txstore.server.accounts import scram
-from txstore.server.launcher import database, former_database
+from txstore.server.launcher import database
 from txstore.server.state import replica
 from txstore.server.state.tables import skip_ids
 
@@ -20,7 +19,6 @@ class Command(BaseCommand):
     requires_system_checks: list[str] = []
 
     def handle(self, **_: Any) -> None:
-        former_database.copy_if_needed()
         database.check_not_newer()
         database.enable_wal()
         call_command("migrate", interactive=False, verbosity=0)
@@ -35,7 +33,5 @@ class Command(BaseCommand):
     def _create_admin(self) -> None:
         """If the store has users already, they replace this one."""
         users = get_user_model().objects
-        if (admin := users.filter(username="admin").first()) is None:
+        if not users.filter(username="admin").exists():
             users.create_superuser("admin", password=settings.DATA_DIR.admin_password())
-        elif scram.verifier_of(admin) is None and admin.check_password(settings.DATA_DIR.admin_password()):
-            scram.save_verifier(admin)

@@ -14,7 +14,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 
 from txstore.server.config import tls
 from txstore.server.config.data_dir import DataDir, DataDirError, private_files, write_if_changed
-from txstore.server.launcher import compiler, former_database, up
+from txstore.server.launcher import compiler, up
 from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.renewal import CertificateRenewer
 from txstore.server.launcher.supervisor import Program, Supervisor, die_with_parent
@@ -40,7 +40,7 @@ class Command(BaseCommand):
             up.check_not_running(data_dir)
             options = up.options_from(os.environ, data_dir)
             up.check_ports(options)
-            former_database.check_reachable()
+            up.install_postgres()
             lock_file = up.lock(data_dir)
         except DataDirError as error:
             raise CommandError(str(error), returncode=2) from error
@@ -78,6 +78,7 @@ class Command(BaseCommand):
         def on_poll() -> float:
             renewer.on_poll()
             up.check_is_member(options.host, supervisor.states())
+            up.check_started(options.host, supervisor.states())
             with suppress(OSError):  # if the disk is full, the next turn tries again
                 data_dir.record_removals()  # a node's folder may be deleted as soon as the node has exited
                 write_if_changed(data_dir.programs_file, msgspec.json.encode(supervisor.states()).decode())
@@ -87,4 +88,6 @@ class Command(BaseCommand):
             supervisor.run(on_poll)
         except up.NotAMember as error:
             raise CommandError(str(error), returncode=up.EXIT_NOT_A_MEMBER) from error
+        except up.CannotStart as error:
+            raise CommandError(str(error)) from error
         steps.print_line("txstore has ended.")

@@ -93,8 +93,7 @@ async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls
     except ValueError as error:
         raise FatalError(str(error)) from None
     if proof is None or account is None:
-        hint = "A password from before txstore 0.3 works here once its user has logged in to the admin, or changed it."
-        raise FatalError(f'password authentication failed for user "{name}"', "28P01", hint)
+        raise FatalError(f'password authentication failed for user "{name}"', "28P01")
     channel.send(messages.authentication(_FINAL, proof) + messages.authentication(_OK))
     if not account.may_read:
         message = f'the user "{name}" may not read the store'

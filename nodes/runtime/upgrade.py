@@ -1,0 +1,54 @@
+"""Decides whether a node may open the data of an earlier version (docs/how-to/upgrading.md).
+
+*Invariant*: the decision comes before this version adds to the journal, so the earlier one still opens refused data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import closing, suppress
+from pathlib import Path
+
+from nodes.messages import FormatMarker, PreviousFormatMarker
+from nodes.sql import sequences
+from nodes.sql.schema import CATALOG_TABLE, INT, SEQUENCE, TABLE, IndexDef, TableDef
+from nodes.storage.sqlite.engine import SqliteEngine
+from txstore.errors import StoreDamaged
+
+MAX_NAMED_OBJECTS = 5
+
+
+class DataTooOld(Exception):
+    """This version cannot open the node's data, and has not changed it."""
+
+
+def check_upgradable(record_types: Collection[type], engines: Path) -> None:
+    """Takes the types of the node's own journal records, and the folder of its stores. Raises DataTooOld."""
+    if FormatMarker in record_types:
+        return
+    if PreviousFormatMarker not in record_types:
+        raise DataTooOld("its data is older than txstore 0.4.0, and is unchanged. Upgrade to 0.4.0 first")
+    names: set[str] = set()
+    for path in engines.glob("s*.db"):
+        # Another node replaces a damaged store, and that one has checked its own.
+        with suppress(StoreDamaged), closing(SqliteEngine(path)) as engine:
+            names.update(entry.local_name for entry in engine.tables() if has_obsolete_form(entry))
+    if names:
+        raise DataTooOld(
+            f"its data has objects in a form from before txstore 0.4.0 ({', '.join(sorted(names)[:MAX_NAMED_OBJECTS])})"
+            ", and is unchanged. Make a backup with 0.4.0, and restore it into a new cluster of this version"
+        )
+
+
+def has_obsolete_form(entry: TableDef) -> bool:
+    """Recognizes what 0.4.0 has taken over from earlier versions without converting it, and never wrote itself."""
+    if entry.kind == TABLE and entry.id != CATALOG_TABLE:
+        # PostgreSQL does not know the table, or one of its CHECKs.
+        return not entry.script or any(check.name.replace('"', '""') not in entry.script for check in entry.checks)
+    if entry.kind == SEQUENCE:
+        is_schema_first = len(entry.depends_on) > 1 and entry.depends_on[1].startswith(entry.depends_on[0])
+        return is_schema_first or len(entry.columns) < len(sequences.COLUMNS)
+    if isinstance(entry.detail, IndexDef) and entry.detail.keys and " USING hash (" in entry.script:
+        key = entry.detail.keys[0]
+        return not entry.detail.is_unique and key.column < 0 and key.type == INT  # it took any expression for an INT
+    return False

@@ -1,0 +1,29 @@
+"""Gives a script that PostgreSQL accepts to the two kinds of entries that are stored without one."""
+
+from __future__ import annotations
+
+import re
+
+from msgspec.structs import replace
+
+from nodes.sql.schema import SYSTEM_TABLE, VIEW, TableDef, quote
+
+_STRING = "(?:'[^']*')+"
+_CYCLE_MARKS = re.compile(rf'"[^"]*"|{_STRING}| TO ({_STRING})::([\w ]+?) DEFAULT ({_STRING})::\2 USING ')
+
+
+def with_loadable_script(entry: TableDef) -> TableDef:
+    """Returns the entry as the embedded database and backups need it."""
+    if entry.id == SYSTEM_TABLE.id:  # each replica of s0 defines it without PostgreSQL
+        sql_name = f"public.{quote(entry.name)}"
+        columns = ", ".join(f"{quote(column.name)} {column.type} NOT NULL" for column in entry.columns)
+        script = f'CREATE TABLE {sql_name} ({columns}, PRIMARY KEY ("name"))'
+        return replace(entry, short_name=entry.name, sql_name=sql_name, script=script)
+    if entry.kind == VIEW and " CYCLE " in entry.script:  # CREATE VIEW refuses such marks, but a restore takes them
+        return replace(entry, script=_CYCLE_MARKS.sub(_without_casts, entry.script))
+    return entry
+
+
+def _without_casts(match: re.Match[str]) -> str:
+    """PostgreSQL prints the marks of CYCLE with casts, which it does not accept there."""
+    return match.expand(r" TO \2 \1 DEFAULT \2 \3 USING ") if match[1] else match[0]
