@@ -70,13 +70,15 @@ class Environment:
             return False
 
     def install(self, prefix: Path) -> None:
-        """Makes the absolute path `prefix` hold these programs, in place of whatever is there, unless it already does.
+        """Makes the absolute path `prefix` hold these programs, in place of earlier ones, unless it already does.
 
         Raises DownloadError or another OSError, and then leaves the prefix as it was.
         """
         with _staging_folder(prefix) as staging:
             if self.is_installed(prefix):
                 return
+            if is_foreign(prefix):
+                raise FileExistsError(f"{prefix} has files that were not installed from conda-forge: move them away")
             archives = self.download(staging / "archives")
             new = staging / "new"
             asyncio.run(_unpack(archives, new, prefix, cache=staging / "cache"))
@@ -112,6 +114,11 @@ class Environment:
         with _raising(DownloadError, f"no packages were found for {' '.join(self.specs)} on {PLATFORM}"):
             records = asyncio.run(solve([_channel()], self.specs, virtual_packages=system))
         return [Package((record.sha256 or b"").hex(), f"{record.subdir}/{record.file_name}") for record in records]
+
+
+def is_foreign(prefix: Path) -> bool:
+    """Returns whether the path has something other than conda's packages, which must not be replaced."""
+    return prefix.exists() and not (prefix / "conda-meta").is_dir()
 
 
 def _read_pins(folder: Path | None) -> list[Package]:

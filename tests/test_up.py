@@ -8,7 +8,8 @@ import socket
 import stat
 import threading
 import tomllib
-from datetime import timedelta
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
@@ -16,9 +17,10 @@ from django.core.management import CommandError, call_command
 
 from tests.support.up import ports
 from txstore.server.config.authority import Subject
-from txstore.server.config.data_dir import DataDir, DataDirError, Topology
+from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
 from txstore.server.launcher import renewal, up
 from txstore.server.launcher.progress import ProgressDisplay
+from txstore.server.launcher.supervisor import DOWN, ProgramState
 
 
 @pytest.fixture
@@ -286,3 +288,21 @@ def test_a_standalone_program_gets_its_nodes_and_secrets_from_the_environment(tm
 def test_up_refuses_the_variables_for_standalone_programs(data_dir, name):
     with pytest.raises(DataDirError, match=name):
         up.options_from({name: "n1:7101"}, data_dir)
+
+
+@pytest.mark.parametrize(
+    ("failed", "ends_on_one_machine", "ends_on_a_host"),
+    [
+        ("n1", False, False),
+        ("n1 n2", True, False),
+        ("n1 n2 n3", True, True),
+        ("sql", True, True),
+        ("beat", True, False),
+    ],
+)
+def test_up_ends_unless_it_can_do_without_the_programs_that_cannot_start(failed, ends_on_one_machine, ends_on_a_host):
+    names = ("n1", "n2", "n3", "sql", "beat")
+    states = [ProgramState(name, "", DOWN, datetime.now(UTC), cannot_start=name in failed.split()) for name in names]
+    for host, ends in ((None, ends_on_one_machine), (Host(1, "db1", nodes=3), ends_on_a_host)):
+        with pytest.raises(up.CannotStart) if ends else nullcontext():
+            up.check_started(host, states)

@@ -17,6 +17,8 @@ TOPOLOGY = {"TXSTORE_NODES": "1", "TXSTORE_REPLICAS": "1", "TXSTORE_SHARDS": "2"
 PORTS = ("TXSTORE_SQL_PORT", "TXSTORE_WEB_PORT", "TXSTORE_NODE_PORT")
 # The cluster must not inherit the caller's database, broker, backups or cluster.
 _INHERITED = ("PATH", "HOME", "LANG", "TMPDIR", "XDG_CACHE_HOME", "TXSTORE_POSTGRES", "TXSTORE_INTERPRETED")
+# Its first start may have to download PostgreSQL.
+_FOR_DOWNLOADS = ("TXSTORE_CONDA_CHANNEL", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
 @contextmanager
@@ -24,7 +26,7 @@ def temporary_cluster() -> Iterator[tuple[Path, str]]:
     """Yields its data directory and the port of its SQL server, and then deletes it. Raises ImproperlyConfigured."""
     with tempfile.TemporaryDirectory(prefix="txstore-scratch-") as folder, ExitStack() as stack:
         data_dir, ports = Path(folder, "data"), dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
-        inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+        inherited = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED + _FOR_DOWNLOADS}
         environment = {**inherited, **_import_path(), **TOPOLOGY, **ports, "TXSTORE_HOME": str(data_dir)}
         environment["TXSTORE_COMPILE"] = "0"  # compiling takes minutes, and would end with the cluster
         command = [sys.executable, "-u", "-m", "txstore", "up", "--with-parent", "--without-celery"]

@@ -105,7 +105,7 @@ def _link_from_venv(prefix: Path) -> None:
     link = _venv_prefix()
     if link is None or link.resolve() == prefix or not os.access(link.parent, os.W_OK):
         return
-    if BUILD.is_installed(link):  # root cannot use this one, but the owner of the environment does
+    if conda.is_foreign(link) or BUILD.is_installed(link):  # its owner may use a build that root cannot
         return
     shutil.rmtree(link, ignore_errors=True)
     link.unlink(missing_ok=True)

@@ -30,7 +30,7 @@ from typing import Any
 
 from nodes.pidfd import pidfd_open
 from nodes.postgres.connection import SUPERUSER, shrink_abandoned
-from nodes.postgres.installation import PostgresStartError, installation
+from nodes.postgres.installation import BUILD, PostgresStartError, installation
 
 SETUP = Path(__file__).with_name("setup")
 MAX_MEMORY_BYTES = 1 << 30  # of memory, for each of its processes
@@ -142,8 +142,8 @@ class PostgresServer:
     def _template(self) -> Path:
         """Returns an archive of a prepared data directory. The first node on a machine makes it."""
         server = self._programs / "postgres"
-        # The same program may be installed again with another ICU, whose version the template records.
-        made_from = f"{server} {server.stat().st_ctime_ns} {_setup_script()}"
+        # The same program may be pinned with another ICU, whose version the template records.
+        made_from = f"{server.stat().st_size} {BUILD.digest} {_setup_script()}"
         path = self._shared / f"template-{hashlib.sha256(made_from.encode()).hexdigest()[:16]}.tar"
         with (self._shared / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -36,15 +36,18 @@ def check_upgradable(record_types: Collection[type], engines: Path) -> None:
     if names:
         raise DataTooOld(
             f"its data has objects in a form from before txstore 0.4.0 ({', '.join(sorted(names)[:MAX_NAMED_OBJECTS])})"
-            ", and is unchanged. Make a backup with 0.4.0, and restore it into a new cluster of this version"
+            ", and is unchanged. Make a backup with 0.4.0, and restore it into a new cluster of this version;"
+            " see docs/how-to/upgrading.md"
         )
 
 
 def has_obsolete_form(entry: TableDef) -> bool:
     """Recognizes what 0.4.0 has taken over from earlier versions without converting it, and never wrote itself."""
+    if entry.job_id:  # a schema change is still filling it, so it has no script yet
+        return False
     if entry.kind == TABLE and entry.id != CATALOG_TABLE:
         # PostgreSQL does not know the table, or one of its CHECKs.
-        return not entry.script or any(check.name.replace('"', '""') not in entry.script for check in entry.checks)
+        return not entry.sql_name or any(check.name.replace('"', '""') not in entry.script for check in entry.checks)
     if entry.kind == SEQUENCE:
         is_schema_first = len(entry.depends_on) > 1 and entry.depends_on[1].startswith(entry.depends_on[0])
         return is_schema_first or len(entry.columns) < len(sequences.COLUMNS)

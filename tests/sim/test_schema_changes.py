@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from nodes.runtime.upgrade import has_obsolete_form
 from nodes.sql.ddl import introspection
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.scripting import begin_transaction, staged, until, wait_for_response
@@ -18,6 +19,7 @@ from tests.sim.simulation import Simulation
 from tests.sim.workloads.operations import Operation, Steps
 from tests.support.tiers import long
 from txstore.errors import StoreError
+from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, RUN
 from txstore.protocol.requests import Reply
 
@@ -68,6 +70,16 @@ def store() -> Iterator[SchemaTestbed]:
         store = SchemaTestbed(simulation)
         store.execute(*TABLES, *ROWS)
         yield store
+
+
+def test_an_upgrade_accepts_a_table_that_is_being_copied(store: SchemaTestbed) -> None:
+    store.execute("ALTER TABLE t ADD CHECK (a > 0)")
+    answer = store.submit("ALTER TABLE t ALTER b TYPE text")
+    until(store.simulation, store.staged)
+    entries = store.cluster.drivers()[-1].groups[ids.group_code("s0")].store.tables()
+    assert any(entry.job_id for entry in entries)
+    assert not any(map(has_obsolete_form, entries))
+    assert isinstance(answer(), Reply)
 
 
 # -- damaged rows; the patches cause them

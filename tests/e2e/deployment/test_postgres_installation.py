@@ -76,6 +76,12 @@ def test_a_changed_package_is_refused(environment, packages, tmp_path):
     assert list(environment.glob("postgres*")) == []
 
 
+def test_a_folder_of_the_user_is_not_replaced(environment, packages):
+    (environment / "postgres/data").mkdir(parents=True)
+    assert "move them away" in outcome(start(environment, packages))[1]
+    assert (environment / "postgres/data").exists()
+
+
 def test_after_a_kill_two_commands_at_once_install_it_offline(environment, packages):
     killed = start(environment, packages)
     eventually(lambda: list(environment.glob("postgres*/cache")) or killed.poll() is not None)

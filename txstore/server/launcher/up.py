@@ -50,6 +50,7 @@ METRICS_PORT_OFFSET = 2000
 # After an `up` is killed, the kernel needs a moment to release its ports.
 PORT_GRACE_S = 1.0
 MAX_BACKOFF_S = 30.0
+BACKGROUND_PROGRAMS = ("archiver", "worker", "beat")  # no transaction needs them
 EXIT_NOT_A_MEMBER = 3  # the exit status of a node that was removed from its cluster, or is unknown to it
 # These variables point a separately started program to its cluster. `up` starts its own cluster and refuses them.
 STANDALONE_VARIABLES = ("TXSTORE_NODES_AT", "TXSTORE_SECRETS")
@@ -394,11 +395,13 @@ def check_is_member(host: Host | None, states: list[ProgramState]) -> None:
 
 
 def check_started(host: Host | None, states: list[ProgramState]) -> None:
-    """Raises CannotStart if a program cannot start, unless it is a node that the others can do without.
+    """Raises CannotStart if a program cannot start, unless ending would do more harm than going on.
 
-    Replacing a node that has lost its disk needs a running cluster, so that node must not take the others along.
+    Replacing a node that has lost its disk needs a running cluster, so a minority of nodes may fail. Hosts share their
+    settings, so a wrong one for backups or alerts must not take all of them out of service.
     """
-    failed = [state.name for state in states if state.cannot_start]
+    dispensable = BACKGROUND_PROGRAMS if host else ()
+    failed = [state.name for state in states if state.cannot_start and state.name not in dispensable]
     nodes = {state.name for state in states if re.fullmatch(r"n\d+", state.name)}
     tolerated = len(nodes) - 1 if host else (len(nodes) - 1) // 2  # a host's majority is on the other hosts
     if failed and (not nodes.issuperset(failed) or len(failed) > tolerated):
