@@ -9,6 +9,8 @@ it was created with. Every program listens on 127.0.0.1, unless the data directo
 import fcntl
 import os
 import re
+import shlex
+import shutil
 import socket
 import ssl
 import subprocess
@@ -449,5 +451,11 @@ def welcome(data_dir: DataDir, options: UpOptions) -> str:
         f"txstore is ready at {url}/ (API: {url}/api/v1/); Ctrl-C ends it.\n"
         f"The password of the user admin is in {data_dir.admin_password_file}\n"
         f'  {curl} -H "Authorization: Bearer $(cat {data_dir.api_token_file})" {url}/api/v1/cluster\n'
-        f'  PGPASSWORD=$(cat {data_dir.admin_password_file}) psql "{sql_url}"'
+        f'  PGPASSWORD=$(cat {data_dir.admin_password_file}) {_psql()} "{sql_url}"'
     )
+
+
+def _psql() -> str:
+    """Names the psql that came with the nodes' PostgreSQL, if the user has none."""
+    installed = os.path.join(sys.prefix, "postgres", "bin", "psql")
+    return shlex.quote(installed) if os.path.exists(installed) and not shutil.which("psql") else "psql"
