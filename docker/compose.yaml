@@ -62,6 +62,7 @@ x-front: &front
 # `docker compose --profile monitoring up` also starts the services that have these settings.
 x-monitoring: &monitoring
   profiles: [monitoring]
+  stop_grace_period: 15s
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
@@ -149,7 +150,7 @@ services:
       n2: {condition: service_started}
       n3: {condition: service_started}
     healthcheck:
-      test: [CMD-SHELL, "python -m celery --app txstore.celery inspect ping --destination celery@$$HOSTNAME --timeout 10"]
+      test: [CMD-SHELL, "python -m celery --app txstore.celery inspect ping --destination celery@$$(uname -n) --timeout 10"]
       interval: 60s
       timeout: 20s
       start_period: 60s
@@ -172,6 +173,7 @@ services:
     command: [redis-server, /run/secrets/redis.conf, --bind, 0.0.0.0]
     read_only: true
     tmpfs: [/data]
+    stop_grace_period: 15s
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
     restart: unless-stopped

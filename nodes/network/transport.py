@@ -28,6 +28,7 @@ from typing import Any
 
 from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, ThrottledLog, refuse_all
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
+from nodes.network.resolver import resolve
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.credentials import NODE, Bundle, Certificate, Credential
 from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION
@@ -361,10 +362,18 @@ class Transport(ConnectionOwner):
 
     async def _dial(self, peer: int) -> bool:
         """Dials, and waits for the connection to end. Returns whether its handshake succeeded."""
-        loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(self.limits.connect_s):
-                _, connection = await loop.create_connection(partial(Connection, self, peer), *self._addresses[peer])
+                connection = await self._connect(peer)
         except (OSError, ValueError, OverflowError):  # timeouts and failed lookups are too frequent to log
             return False
         return await asyncio.shield(connection.ended)
+
+    async def _connect(self, peer: int) -> Connection:
+        loop = asyncio.get_running_loop()
+        host, port = self._addresses[peer]
+        for address in await resolve(host):
+            with contextlib.suppress(OSError):
+                _, connection = await loop.create_connection(partial(Connection, self, peer), address, port)
+                return connection
+        raise ConnectionError(f"no address of {host} answers")

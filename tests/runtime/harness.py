@@ -63,13 +63,13 @@ class Node:
         options: dict[str, Any] = {
             "credential": lambda: bundle(SECRETS[NODE]),
             "check_revocation": lambda certificate: None,
+            "addresses": {number: ("127.0.0.1", port) for number, port in self.ports.items()},
             "limits": FAST_RETRY,
             "incarnation": b"i%d" % self.number,
         }
         self.transport = Transport(
             **{"cluster_id": lambda: CLUSTER, **options, **self.options},
             node=self.number,
-            addresses={number: ("127.0.0.1", port) for number, port in self.ports.items()},
             listen=("127.0.0.1", self.ports[self.number]),
             decode=messages.decode,
             decode_client=requests.decode,

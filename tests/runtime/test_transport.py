@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import threading
 
 import pytest
 import uvloop
@@ -244,3 +246,35 @@ def test_a_removed_node_learns_of_its_removal_whenever_it_dials(run_async: RunAs
             assert not n1.transport.is_connected(2)
 
     run_async(scenario)
+
+
+def test_lookups_that_hang_hold_up_neither_another_peer_nor_the_stop(
+    run_async: RunAsync, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    released = threading.Event()
+    real_lookup = socket.getaddrinfo
+
+    def look_up(host, *arguments, **options):
+        if host == "stopped.test":
+            released.wait()
+        # Nobody listens at the first address of the running peer.
+        addresses = ["127.0.0.2", "127.0.0.1"] if host == "running.test" else ["127.0.0.1"]
+        return [info for address in addresses for info in real_lookup(address, *arguments, **options)]
+
+    async def scenario() -> None:
+        ports = free_ports(9)
+        addresses = {
+            number: ("running.test" if number == 9 else "stopped.test", port) for number, port in ports.items()
+        }
+        nodes = [Node(1, ports, {"addresses": addresses}), Node(9, ports, {})]
+        for node in nodes:
+            await node.transport.start()
+        await eventually_async(lambda: nodes[0].transport.is_connected(9))
+        for node in nodes:
+            await node.transport.stop()
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    try:
+        run_async(scenario)
+    finally:
+        released.set()
