@@ -45,7 +45,9 @@ def probe(cluster: LocalCluster, sql: str, pipe: Connection) -> None:
 def measure(cluster: LocalCluster, name: str, work: Callable[[], object]) -> None:
     pipes = {kind: multiprocessing.Pipe() for kind in PROBES}
     for kind, (_, theirs) in pipes.items():
-        multiprocessing.Process(target=probe, args=(cluster, PROBES[kind], theirs), daemon=True).start()
+        multiprocessing.get_context("fork").Process(
+            target=probe, args=(cluster, PROBES[kind], theirs), daemon=True
+        ).start()
     started = time.monotonic()
     work()
     line, max_mb = f"{name:16} {time.monotonic() - started:6.1f} s", 0.0

@@ -73,6 +73,7 @@ def install_postgres(download_folder: Path | None) -> int:
             print(f"Saved {len(archives)} packages in {download_folder}")
         else:
             installation.install(partial(print, flush=True))
+            os.umask(0o077)
             PostgresServer().check()
     except OSError as error:
         print(f"PostgreSQL is not available: {error}", file=sys.stderr)

@@ -88,7 +88,7 @@ def obstacle() -> str | None:
     if not Path(headers, "Python.h").is_file():
         return f"there is no Python.h in {headers}. {advice}"
     if not find_spec("mypyc") or not find_spec("setuptools"):
-        return "mypy or setuptools is missing:  pip install 'txstore[server]'"
+        return "mypy or setuptools is missing:  pip install -r requirements.txt"
     if not os.access(compiled.ROOT, os.W_OK):
         command = f"cd {compiled.ROOT} && {sys.executable} -m nodes.compile"
         return f"this user may not write to the installation. Its owner can run:  {command}"

@@ -87,9 +87,8 @@ class Catalogs:
 
     def whole(self, layer: CatalogLayer) -> Catalog:
         """Returns the entries of all databases."""
-        return Catalog(
-            self._version, map(with_loadable_script, self._with_layer(list(self._committed), layer).values())
-        )
+        entries = self._with_layer(list(self._committed), layer).values()
+        return Catalog(self._version, map(with_loadable_script, entries))
 
     def _with_layer(self, groups: list[str], layer: CatalogLayer) -> dict[str, TableDef]:
         change = msgspec.msgpack.decode(layer.change, type=Change) if layer.version else Change(0)

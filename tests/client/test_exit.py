@@ -14,10 +14,16 @@ is_exiting = threading.Event()
 atexit.register(lambda: (is_exiting.set(), daemon.join()))  # this runs after the client's handler
 from txstore.client.threads import BlockingEnvironment, run
 
+# A minimal system does not even know the name localhost.
+real_lookup = socket.getaddrinfo
+def look_up(host, port, **options):
+    return real_lookup(host if "flags" in options else "127.0.0.1", port, **options)
+socket.getaddrinfo = look_up
+
 def dial():
     is_exiting.wait()
     with socket.create_server(("127.0.0.1", 0)) as server:
-        run(BlockingEnvironment().dial(("localhost", server.getsockname()[1]), 120)).close()
+        run(BlockingEnvironment().dial(("node.test", server.getsockname()[1]), 120)).close()
     print("connected")
 
 daemon = threading.Thread(target=dial, daemon=True)

@@ -99,6 +99,8 @@ def test_arrays_and_json_are_accepted() -> None:
 
 
 def test_a_request_that_cannot_be_encoded_is_refused(node: MakeNode, client: MakeClient) -> None:
-    for value in (object(), nested(10_000)):
+    endless: list[object] = []
+    endless.append(endless)  # the depth at which encoding fails depends on the version of Python
+    for value in (object(), endless):
         with pytest.raises(BadRequest, match="cannot be sent"):
             client(node(1)).submit(Request([Statement("SELECT $1", [value])]))

@@ -43,7 +43,7 @@ def main() -> int:
     arguments = parser.parse_args()
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     began, failed, changes = time.monotonic(), 0, 0
-    with multiprocessing.Pool(PROCESSES) as pool:
+    with multiprocessing.get_context("fork").Pool(PROCESSES) as pool:
         for done, (seed, changed, failures) in enumerate(pool.imap(_run_seed, seeds), start=1):
             changes += changed
             failed += bool(failures)

@@ -6,6 +6,8 @@ import asyncio
 import socket
 import struct
 from collections.abc import Callable, Coroutine
+from contextlib import closing, suppress
+from functools import partial
 from typing import Any
 
 import pytest
@@ -128,12 +130,15 @@ def test_a_client_gives_up_on_a_server_that_is_not_a_node(
     async def scenario() -> None:
         adapter = new_adapter()
 
-        async def chatter(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            writer.write(b"220 mail.example.org ready\r\n")
+        async def greet(greeting: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with closing(writer), suppress(ConnectionError):
+                writer.write(greeting)
+                await reader.read()  # the client closes first
 
         port = free_ports(1)[1]
-        for answer, reason, seconds in ((lambda *_: None, "in time", 0.2), (chatter, "TLS failed", TIMEOUT_S)):
-            server = await asyncio.start_server(answer, "127.0.0.1", port)
+        mail_server = b"220 mail.example.org ready\r\n"
+        for greeting, reason, seconds in ((b"", "in time", 0.2), (mail_server, "TLS failed", TIMEOUT_S)):
+            server = await asyncio.start_server(partial(greet, greeting), "127.0.0.1", port)
             with pytest.raises(Unreachable, match=reason):
                 await adapter.open(port, seconds=seconds)
             server.close()

@@ -40,7 +40,7 @@ from txstore.server.config.authority import SERVER, Subject
         (0, {"secret": AUTHORITY.issue(Subject(SERVER)).encode()}, "certificate"),
         (0, {"secret": AUTHORITY.issue(Subject("printer")).encode()}, "must name one of these roles"),
         (2, {"cluster": b"cluster 2"}, "another cluster"),
-        (2, {"format": 9}, "format 9"),
+        (2, {"format": 99}, "a newer version of txstore"),
         (1, {}, "n1 is this node"),
     ],
 )

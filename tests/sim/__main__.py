@@ -91,7 +91,7 @@ def main() -> int:
     failed: list[Report] = []
     committed = 0
     reached: Counter[str] = Counter()
-    with multiprocessing.Pool(arguments.processes) as pool:
+    with multiprocessing.get_context("fork").Pool(arguments.processes) as pool:
         for report in pool.imap_unordered(_run_seed, tasks):
             committed += report.committed
             reached += report.reached

@@ -60,7 +60,7 @@ def test_a_file_is_followed_and_an_unusable_version_is_ignored(tmp_path: Path) -
 
 
 def test_a_plain_secret_and_a_wrong_key_are_refused_without_being_quoted() -> None:
-    with pytest.raises(ValueError, match="plain secrets") as refused:
+    with pytest.raises(ValueError, match="a credential is a PEM file") as refused:
         load_credential("sesame")
     assert "sesame" not in str(refused.value)
     mark = b"-----BEGIN CERT"

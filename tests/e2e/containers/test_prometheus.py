@@ -129,9 +129,9 @@ def test_a_holder_counts_as_blocking_across_waiters_that_give_up(stack):
 
 
 def test_anonymous_clients_who_hold_connections_do_not_stop_the_scrapes_of_a_node(stack):
-    with contextlib.ExitStack() as stack:
+    with contextlib.ExitStack() as sockets:
         for junk in [b"", b"GET /metr", b"\xff" * 20_000, b"GET /metrics HTTP/1.1\r\n"] * 10:
-            anonymous = stack.enter_context(socket.create_connection((stack.address("n1"), 9101), 30))
+            anonymous = sockets.enter_context(socket.create_connection((stack.address("n1"), 9101), 30))
             anonymous.sendall(junk)
         assert "txstore_node_ready" in get(stack, "n1", "9101/metrics").text
         assert anonymous.recv(1) == b""

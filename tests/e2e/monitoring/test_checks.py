@@ -20,7 +20,6 @@ import pytest
 from monitoring.selfcheck.run import WORKLOADS
 from tests.support.health import PATH, HealthObserver, now, try_pause
 from tests.support.redis import redis_server
-from tests.support.tiers import long
 from tests.support.up import Up, assert_clean_logs, node_pid, ports, terminate
 from tests.support.waiting import eventually
 from tests.support.webhook import webhook_server
@@ -30,7 +29,7 @@ MAX_MEMORY_MB = 110  # measured for the worker: 85 at rest, and 98 with Redis af
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
 
-@pytest.fixture(scope="module", params=["folder", long("redis")])
+@pytest.fixture(scope="module", params=["folder", "redis"])
 def observer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HealthObserver]:
     data_dir = DataDir(tmp_path_factory.mktemp(request.param) / "cluster")
     with contextlib.ExitStack() as stack:

@@ -24,6 +24,8 @@ from tests.support.up import Up, ports, terminate
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir, Topology
 
+pytestmark = pytest.mark.long
+
 # Writes what the web server, worker and beat write, without pauses: check results, sessions, schedules and thinning.
 WRITER = """
 import sys, uuid
@@ -93,7 +95,6 @@ def prepare(env: dict[str, str]) -> None:
     subprocess.run(command, env=env, check=True, timeout=TIMEOUT_S)
 
 
-@pytest.mark.long
 def test_the_store_serves_while_redis_hangs(tmp_path):
     data_dir = new_data_dir(tmp_path / "cluster")
     variables = ports()
@@ -132,7 +133,6 @@ def worker_and_beat(env: dict[str, str], folder: Path) -> Iterator[dict[str, Pat
             process.wait()
 
 
-@pytest.mark.long
 def test_worker_and_beat_wait_for_the_migration_and_then_go_on(tmp_path):
     env = environment(data_dir := new_data_dir(tmp_path / "cluster"))
     with worker_and_beat(env, tmp_path) as logs:

@@ -165,7 +165,8 @@ class _ReportedWait:
         acquiring = asyncio.create_task(lock.acquire(timeout=seconds))
         reporting = asyncio.create_task(self._report_during(acquiring, lock))
         try:
-            await asyncio.shield(reporting)  # a call that is cancelled would ruin the session's transaction
+            await asyncio.wait([reporting])  # this never cancels it, which would ruin the session's transaction
+            reporting.result()
             return acquiring.result()
         except BaseException:
             acquiring.cancel()

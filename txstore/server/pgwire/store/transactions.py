@@ -483,14 +483,16 @@ class TransactionManager:
                 block.abort_reason = sql_error("40000", reason)
             raise command.locate_error(error) from None
 
-    def _shielded_step(self, block: TransactionBlock, statement: Statement) -> Awaitable[list[Result]]:
+    async def _shielded_step(self, block: TransactionBlock, statement: Statement) -> list[Result]:
         """Only a rollback of the whole transaction can stop a step. So after a timeout, this one goes on until the
         nodes give it up, and ROLLBACK TO waits for that."""
         wait_ms = self._settings.request_timeout_ms + LOCK_WAIT_GRACE_MS
         statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
-        block.step = asyncio.create_task(self._step(block, statement))
-        block.step.add_done_callback(block.on_step_done)
-        return asyncio.shield(block.step)
+        step = asyncio.create_task(self._step(block, statement))
+        step.add_done_callback(block.on_step_done)
+        block.step = step
+        await asyncio.wait([step])  # from Python 3.14 on, `shield` would log the expected error of an abandoned step
+        return step.result()
 
     async def _step(self, block: TransactionBlock, statement: Statement) -> list[Result]:
         if block.txn is None:
