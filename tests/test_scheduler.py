@@ -1,11 +1,14 @@
-"""Celery beat keeps its schedule when the wall clock jumps an hour forward or back."""
+"""Celery beat keeps its schedule when the wall clock jumps an hour forward or back, and stops when it is told to."""
 
 from __future__ import annotations
 
+import signal
 import time
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+from celery.beat import Service
 from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
@@ -50,3 +53,23 @@ def test_after_a_clock_jump_each_task_is_due_within_its_interval(
     assert f"the clock was set by {-ahead_s:+.0f} s" in caplog.text
     for event in beat._heap:
         assert event.time - time.time() <= event.entry.schedule.run_every.total_seconds(), event.entry
+
+
+def test_beat_stops_even_if_a_send_swallows_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:
+    handlers = {}
+    ticks = []
+
+    def interrupted_tick(scheduler: Scheduler) -> float:
+        assert not ticks, "beat has gone on"
+        ticks.append(scheduler)
+        with suppress(SystemExit):
+            handlers[signal.SIGTERM]()
+        return 0
+
+    service = Service(app, scheduler_cls=Scheduler)
+    service.scheduler._finalize.cancel()
+    with monkeypatch.context() as patch:
+        patch.setattr(Scheduler, "tick", interrupted_tick)
+        patch.setattr(signal, "signal", handlers.__setitem__)
+        service.start()
+    assert ticks

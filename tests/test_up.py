@@ -305,4 +305,6 @@ def test_up_ends_unless_it_can_do_without_the_programs_that_cannot_start(failed,
     states = [ProgramState(name, "", DOWN, datetime.now(UTC), cannot_start=name in failed.split()) for name in names]
     for host, ends in ((None, ends_on_one_machine), (Host(1, "db1", nodes=3), ends_on_a_host)):
         with pytest.raises(up.CannotStart) if ends else nullcontext():
-            up.check_started(host, states)
+            up.check_started(host, states, was_ready=False)
+        with pytest.raises(up.CannotStart) if ends and failed == "beat" else nullcontext():
+            up.check_started(host, states, was_ready=True)

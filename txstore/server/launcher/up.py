@@ -396,7 +396,7 @@ def check_is_member(host: Host | None, states: list[ProgramState]) -> None:
         )
 
 
-def check_started(host: Host | None, states: list[ProgramState]) -> None:
+def check_started(host: Host | None, states: list[ProgramState], was_ready: bool) -> None:
     """Raises CannotStart if a program cannot start, unless ending would do more harm than going on.
 
     Replacing a node that has lost its disk needs a running cluster, so a minority of nodes may fail. Hosts share their
@@ -404,6 +404,8 @@ def check_started(host: Host | None, states: list[ProgramState]) -> None:
     """
     dispensable = BACKGROUND_PROGRAMS if host else ()
     failed = [state.name for state in states if state.cannot_start and state.name not in dispensable]
+    if was_ready:  # the nodes and servers did start, so what has ended them since are crashes
+        failed = [name for name in failed if name in BACKGROUND_PROGRAMS]
     nodes = {state.name for state in states if re.fullmatch(r"n\d+", state.name)}
     tolerated = len(nodes) - 1 if host else (len(nodes) - 1) // 2  # a host's majority is on the other hosts
     if failed and (not nodes.issuperset(failed) or len(failed) > tolerated):
@@ -419,20 +421,20 @@ class ReadinessReporter:
         self, data_dir: DataDir, options: UpOptions, not_ready_reason: Callable[[], str], steps: ProgressDisplay
     ) -> None:
         self._data_dir, self._options, self._not_ready_reason, self._steps = data_dir, options, not_ready_reason, steps
-        self._is_announced = False
+        self.is_announced = False
         self._next_hint_at = time.monotonic() + self.HINT_INTERVAL_S
 
     def on_poll(self) -> float:
         """Checks the cluster, and returns the seconds until the next check."""
-        if self._is_announced:
+        if self.is_announced:
             return 3600.0
         if message := self._not_ready_reason():
             self._steps.show("Starting the nodes and the web server", message)
         else:
-            self._is_announced = True
+            self.is_announced = True
             self._steps.end()
             self._steps.print_line(welcome(self._data_dir, self._options))
-        if not self._is_announced and time.monotonic() > self._next_hint_at:
+        if not self.is_announced and time.monotonic() > self._next_hint_at:
             self._next_hint_at += self.HINT_INTERVAL_S
             self._steps.print_line(
                 f"Not ready yet: {self._options.web_url}/readyz and the logs in {self._data_dir.path}"

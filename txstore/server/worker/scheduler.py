@@ -7,11 +7,14 @@ task would run until a clock that was set back had caught up.
 import fcntl
 import logging
 import os
+import signal
 import time
 from contextlib import suppress
 from typing import Any, TextIO
 
+from celery.beat import Service
 from celery.schedules import schedstate
+from celery.signals import beat_init
 from django.conf import settings
 from django_celery_beat.models import PeriodicTask
 from django_celery_beat.schedulers import DatabaseScheduler, ModelEntry
@@ -24,6 +27,19 @@ CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic cl
 STANDBY_S, RETRY_S = 0.1, 60.0
 
 logger = logging.getLogger(__name__)
+
+
+@beat_init.connect
+def _stop_on_signals(sender: Service, **_: Any) -> None:
+    """Replaces Celery's handler, which closes the broker's connection even in the middle of a send. The resulting error
+    hides its SystemExit, and beat goes on. Beat's loop saves the schedule by itself when it ends."""
+
+    def stop(*_: object) -> None:
+        sender.stop()
+        raise SystemExit
+
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(signum, stop)
 
 
 class Entry(ModelEntry):

@@ -78,7 +78,7 @@ class Command(BaseCommand):
         def on_poll() -> float:
             renewer.on_poll()
             up.check_is_member(options.host, supervisor.states())
-            up.check_started(options.host, supervisor.states())
+            up.check_started(options.host, supervisor.states(), was_ready=reporter.is_announced)
             with suppress(OSError):  # if the disk is full, the next turn tries again
                 data_dir.record_removals()  # a node's folder may be deleted as soon as the node has exited
                 write_if_changed(data_dir.programs_file, msgspec.json.encode(supervisor.states()).decode())
