@@ -25,7 +25,7 @@ CHANNEL_VARIABLE = "TXSTORE_CONDA_CHANNEL"  # the URL of a mirror, or a folder t
 PLATFORM = "linux-64" if platform.machine() == "x86_64" else f"linux-{platform.machine()}"
 PINS_FILE = f"{PLATFORM}.sha256"
 STAMP_FILE = "installed"
-DOWNLOAD_TIMEOUT_S = 300  # for one package; the largest of PostgreSQL's has 14 MB
+DOWNLOAD_TIMEOUT_S = 300  # for one package
 # Packages are chosen for this system, so that pins do not depend on the machine that made them.
 OLDEST_SYSTEM = {"__unix": "0", "__linux": "5.3", "__glibc": "2.28"}
 
@@ -90,7 +90,7 @@ class Environment:
 
     def download(self, folder: Path) -> list[Path]:
         """Fills a folder that CHANNEL_VARIABLE can name, and returns its archives. Raises DownloadError or OSError."""
-        packages = _read_pins(self.pins) or _read_pins(_local_channel()) or self._solve()
+        packages = _read_pins(self.pins) or self._downloaded() or self._solve()
         archives = [_fetch(package, folder) for package in packages]
         _write_pins(folder, packages)
         return archives
@@ -103,6 +103,15 @@ class Environment:
     def _stamp(self, prefix: Path) -> str:
         """The programs contain their absolute path, so a prefix that was moved must be installed again."""
         return f"{self.digest} {prefix}\n"
+
+    def _downloaded(self) -> list[Package]:
+        """Returns the packages of a local channel. Raises DownloadError if it was filled for other programs."""
+        packages = _read_pins(_local_channel())
+        for spec in self.specs:
+            start_of_name = "/" + spec.replace("=", "-")
+            if packages and not any(start_of_name in package.path for package in packages):
+                raise DownloadError(f"{_channel()} does not have {spec}")
+        return packages
 
     def _solve(self) -> list[Package]:
         from rattler import BuildString, GenericVirtualPackage, PackageName, Version, solve

@@ -28,7 +28,6 @@ from typing import Any
 
 from nodes.network.connection import Connection, ConnectionLimits, ConnectionOwner, ThrottledLog, refuse_all
 from nodes.network.listener import RESERVED_FOR_FILES, RESERVED_FOR_NODES, Listener, descriptors_left
-from nodes.network.resolver import resolve
 from txstore.errors import AuthenticationFailed
 from txstore.protocol.credentials import NODE, Bundle, Certificate, Credential
 from txstore.protocol.frames import MAX_CLIENT_BYTES, MAX_NODE_BYTES, WIRE_VERSION
@@ -41,6 +40,7 @@ from txstore.protocol.handshake import (
     encode_removed,
 )
 from txstore.protocol.ids import is_rebuilt_from, node_name
+from txstore.resolver import resolve
 
 __all__ = ["Connection", "ConnectionLimits", "Transport"]
 
@@ -372,7 +372,7 @@ class Transport(ConnectionOwner):
     async def _connect(self, peer: int) -> Connection:
         loop = asyncio.get_running_loop()
         host, port = self._addresses[peer]
-        for address in await resolve(host):
+        for address in await asyncio.wrap_future(resolve(host)):
             with contextlib.suppress(OSError):
                 _, connection = await loop.create_connection(partial(Connection, self, peer), address, port)
                 return connection

@@ -35,6 +35,8 @@ from nodes.postgres.installation import BUILD, PostgresStartError, installation
 SETUP = Path(__file__).with_name("setup")
 MAX_MEMORY_BYTES = 1 << 30  # of memory, for each of its processes
 RESTART_DELAY_S = 0.5  # the least time between two starts
+START_TIMEOUT_S = 120.0
+READY_MESSAGE = "ready to accept connections"
 WATCH_S = 1.0  # how often the supervisor looks whether the server's files still exist, and for abandoned databases
 SETTINGS = {
     "listen_addresses": "", "max_connections": 240, "restart_after_crash": "off", "log_min_messages": "panic",
@@ -83,11 +85,9 @@ class PostgresServer:
             with self._locked_directory():
                 arguments = [*self._arguments(self._new_data_directory()), "--log_min_messages=log"]
                 with self._running(arguments, stderr=subprocess.PIPE) as (process, _):
-                    printed = ""
-                    for line in process.stderr or ():
-                        if "ready to accept connections" in line:
-                            return
-                        printed += line
+                    printed = _read_until_ready(process)
+            if READY_MESSAGE in printed:
+                return
             raise PostgresStartError(f"it does not start in {self._shared}, which is in TMPDIR:\n{printed.strip()}")
         finally:
             shutil.rmtree(self.socket_dir, ignore_errors=True)
@@ -215,3 +215,18 @@ def _delete_abandoned(shared: Path) -> None:
                     shutil.rmtree(socket_dir)
             finally:
                 os.close(descriptor)
+
+
+def _read_until_ready(process: subprocess.Popen[str]) -> str:
+    """Returns what a starting server prints until it is ready or ends. Kills it if it hangs."""
+    assert process.stderr is not None
+    deadline = time.monotonic() + START_TIMEOUT_S
+    printed = ""
+    while READY_MESSAGE not in printed:
+        if not select.select([process.stderr], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            process.kill()
+            return f"{printed}It was not ready after {START_TIMEOUT_S:g} s."
+        if not (chunk := os.read(process.stderr.fileno(), 4096)):
+            break
+        printed += chunk.decode(errors="replace")
+    return printed

@@ -80,9 +80,9 @@ class Recovery:
         local = {type(record): record for record in records.pop(NODE_CODE, [])}
         if Bootstrapped not in local:
             raise Unrecoverable("it has no data of a cluster")
-        check_upgradable(local, data / files.REBUILDING / "engines")
         identity: ClusterIdentity = local[ClusterIdentity]
         with closing(SqliteStores(data / files.REBUILDING / "engines", open_store)) as stores:
+            check_upgradable(local, data / files.REBUILDING / "engines")  # superseded stores are deleted by now
             survivor = Survivor(self._config.node, identity, local.get(RecoveryPoint, RecoveryPoint()), records, stores)
             if not survivor.others:
                 print(f"{self._name} is already the only node of its cluster, so there is nothing to rebuild.")

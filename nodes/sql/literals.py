@@ -19,6 +19,7 @@ from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
 
 MAX_LITERALS, MAX_ELEMENTS = 1_000, 200
+MAX_JSON_CONTAINERS = 5_000
 STRING, INET, INTERVAL = "string", "INET", "INTERVAL"
 
 # No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
@@ -116,6 +117,8 @@ def _is_plain_array(element: str, value: str) -> bool:
 
 
 def _is_json(value: str) -> bool:
+    if value.count("[") + value.count("{") > MAX_JSON_CONTAINERS:  # it may be nested too deeply for PostgreSQL
+        return False
     try:
         msgspec.json.decode(value)
     except (msgspec.DecodeError, RecursionError):

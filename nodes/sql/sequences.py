@@ -72,7 +72,8 @@ def to_row(state: SequenceState) -> list[int]:
 
 
 def from_row(row: Sequence[int]) -> SequenceState:
-    return SequenceState(row[0], bool(row[1]))
+    """The history of a sequence that was dropped just before the upgrade from 0.4.0 may have only its next value."""
+    return SequenceState(row[0], len(row) > 1 and bool(row[1]))
 
 
 def update_to_advance(sequence: TableDef, count: int) -> SequenceUpdate:

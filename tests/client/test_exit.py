@@ -16,8 +16,8 @@ from txstore.client.threads import BlockingEnvironment, run
 
 # A minimal system does not even know the name localhost.
 real_lookup = socket.getaddrinfo
-def look_up(host, port, **options):
-    return real_lookup(host if "flags" in options else "127.0.0.1", port, **options)
+def look_up(host, *arguments, **options):
+    return real_lookup("127.0.0.1", *arguments, **options)
 socket.getaddrinfo = look_up
 
 def dial():

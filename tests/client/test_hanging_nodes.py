@@ -123,8 +123,6 @@ def test_calls_end_in_time_if_name_resolution_hangs(
 
     def slow(host: Any, *args: Any, **options: Any) -> Any:
         if host == "slow.example":
-            if options.get("flags"):
-                raise socket.gaierror("not a number")
             released.wait(30)
         return look_up("127.0.0.1", *args, **options)
 

@@ -255,7 +255,7 @@ def test_lookups_that_hang_hold_up_neither_another_peer_nor_the_stop(
     real_lookup = socket.getaddrinfo
 
     def look_up(host, *arguments, **options):
-        if host == "stopped.test":
+        if host.startswith("stopped"):
             released.wait()
         # Nobody listens at the first address of the running peer.
         addresses = ["127.0.0.2", "127.0.0.1"] if host == "running.test" else ["127.0.0.1"]
@@ -264,7 +264,7 @@ def test_lookups_that_hang_hold_up_neither_another_peer_nor_the_stop(
     async def scenario() -> None:
         ports = free_ports(9)
         addresses = {
-            number: ("running.test" if number == 9 else "stopped.test", port) for number, port in ports.items()
+            number: ("running.test" if number == 9 else f"stopped{number}.test", port) for number, port in ports.items()
         }
         nodes = [Node(1, ports, {"addresses": addresses}), Node(9, ports, {})]
         for node in nodes:

@@ -23,6 +23,7 @@ from typing import Any, Self, cast
 
 from txstore.client.base import BaseCluster
 from txstore.client.environment import Address, ClientEnvironment
+from txstore.resolver import resolve
 
 _CHUNK_BYTES = 32 << 10
 
@@ -38,10 +39,19 @@ class AsyncioEnvironment(ClientEnvironment):
     async def dial(self, address: Address, seconds: float) -> AsyncSocket:
         try:
             async with asyncio.timeout(seconds):
-                _, stream = await asyncio.get_running_loop().create_connection(AsyncSocket, *address)
+                return await self._dial(*address)
         except TimeoutError as error:
             raise TimeoutError("timed out") from error
-        return stream
+
+    async def _dial(self, host: str, port: int) -> AsyncSocket:
+        failure = OSError(f"no address was found for {host}")
+        for ip_address in await asyncio.wrap_future(resolve(host)):
+            try:
+                _, stream = await asyncio.get_running_loop().create_connection(AsyncSocket, ip_address, port)
+                return stream
+            except OSError as error:
+                failure = error
+        raise failure
 
     def new_wakeup(self) -> AsyncWakeup:
         return AsyncWakeup()

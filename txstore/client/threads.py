@@ -9,20 +9,19 @@ first runs to its end, which takes at most a second.
 
 from __future__ import annotations
 
-import atexit
-import os
-import queue
 import select
 import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from txstore import daemons
 from txstore.client.cancellation import interruptible, raise_if_cancelled
 from txstore.client.environment import Address, ClientEnvironment
+from txstore.resolver import resolve
 
 T = TypeVar("T")
 
@@ -47,34 +46,6 @@ def check_no_gevent() -> None:
         raise RuntimeError("txstore's client does not work under gevent; nothing was sent. Use threads or asyncio")
 
 
-class _DaemonThreads:
-    """Starts the client's threads. Debian's Python 3.11 can crash if one is still starting when the program ends
-    (https://github.com/python/cpython/issues/108987)."""
-
-    def __init__(self) -> None:
-        self._reset()
-        os.register_at_fork(after_in_child=self._reset)
-        atexit.register(self._on_exit)
-
-    def start(self, name: str, target: Callable[..., None], *args: object) -> bool:
-        """Returns False if the program is ending and would not wait for the caller."""
-        with self._lock:
-            if self._is_exiting and threading.current_thread().daemon:
-                return False
-            threading.Thread(target=target, args=args, name=name, daemon=True).start()
-            return True
-
-    def _reset(self) -> None:
-        self._lock, self._is_exiting = threading.RLock(), False
-
-    def _on_exit(self) -> None:
-        with self._lock:
-            self._is_exiting = True
-
-
-_daemons = _DaemonThreads()
-
-
 class BlockingEnvironment(ClientEnvironment):
     async def sleep(self, seconds: float) -> None:
         interruptible(lambda: time.sleep(seconds), _no_interrupt)
@@ -86,16 +57,21 @@ class BlockingEnvironment(ClientEnvironment):
         return BlockingWakeup()
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        if not _daemons.start("txstore client", run, work):
+        if not daemons.start("txstore client", run, work):
             work.close()
 
     def _dial(self, address: Address, seconds: float) -> BlockingSocket:
         check_no_gevent()
         deadline = time.monotonic() + seconds
-        failure = OSError(f"{address[0]} has no address")
-        for family, kind, protocol, _, sockaddr in _resolve(address, seconds):
+        host, port = address
+        try:
+            ip_addresses = resolve(host).result(max(0.0, seconds))
+        except TimeoutError:
+            raise TimeoutError(f"the address of {host} was not found in time") from None
+        failure = OSError(f"no address was found for {host}")
+        for ip_address in ip_addresses:
             try:
-                return BlockingSocket(_connect(socket.socket(family, kind, protocol), sockaddr, deadline))
+                return BlockingSocket(_connect((ip_address, port), deadline))
             except OSError as error:
                 failure = error
         raise failure
@@ -197,38 +173,8 @@ def _milliseconds(seconds: float) -> float:
     return max(0.0, min(seconds, 86_400.0)) * 1000
 
 
-def _connect(sock: socket.socket, sockaddr: Any, deadline: float) -> socket.socket:
-    """Connects the socket, and closes it if that fails."""
-    try:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.settimeout(max(0.001, deadline - time.monotonic()))
-        sock.connect(sockaddr)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
-
-
-def _resolve(address: Address, seconds: float) -> list[Any]:
-    """Calls getaddrinfo. A host name is resolved in a separate thread, because the resolver has no timeout."""
-    host, port = address
-    try:
-        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except socket.gaierror:
-        answers: queue.SimpleQueue[list[Any] | OSError] = queue.SimpleQueue()
-    if not _daemons.start(f"look up {host}", _run_resolver, address, answers):
-        _run_resolver(address, answers)
-    try:
-        answer = answers.get(timeout=max(0.0, seconds))
-    except queue.Empty:
-        raise TimeoutError(f"the address of {host} was not found in time") from None
-    if isinstance(answer, OSError):
-        raise answer
-    return answer
-
-
-def _run_resolver(address: Address, answers: queue.SimpleQueue[list[Any] | OSError]) -> None:
-    try:
-        answers.put(socket.getaddrinfo(*address, type=socket.SOCK_STREAM))
-    except OSError as error:
-        answers.put(error)
+def _connect(address: Address, deadline: float) -> socket.socket:
+    connected = socket.create_connection(address, max(0.001, deadline - time.monotonic()))
+    with suppress(OSError):  # the first send reports a connection that is already broken
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return connected

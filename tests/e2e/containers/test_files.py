@@ -29,6 +29,14 @@ def test_services_are_unprivileged_and_publish_only_on_loopback():
         assert all(port.startswith("127.0.0.1:") for port in service.get("ports", [])), name
 
 
+def test_every_variable_is_a_documented_one():
+    documented = (ROOT / "docs/reference/configuration.md").read_text()
+    variables = {name for service in SERVICES.values() for name in service.get("environment", {})}
+    own = {name.removesuffix("_FILE") for name in variables if name.startswith("TXSTORE_")}
+    assert own
+    assert {name for name in own if name not in documented} == set()
+
+
 def test_the_worker_stops_before_the_nodes():
     """Its tasks would else wait for them, and outlast its grace period."""
     assert SERVICES["worker"]["depends_on"].keys() >= NODES

@@ -11,9 +11,11 @@ import psycopg
 import pytest
 
 from tests.e2e.containers.stack import TABLE, TIMEOUT_WITH_BUILD_S, Stack, running_stack
+from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT
 from tests.support.docs import examples
 from tests.support.waiting import eventually
+from txstore.version import VERSION
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(TIMEOUT_WITH_BUILD_S)]
 
@@ -72,6 +74,12 @@ def test_rest_and_the_python_client_see_the_same_rows(stack):
         assert status == 200, text
     with stack.client("n1", "n2", "n3") as cluster:
         assert int(cluster.query("SELECT sum(balance) FROM accounts")[0][0]) == 60
+
+
+def test_the_admin_logs_in_and_sees_the_nodes(stack):
+    admin = AdminClient(f"{HOST}:{stack.ports['web']}")
+    admin.log_in(stack.secret("admin-password"))
+    eventually(lambda: admin.get("/admin/cluster/").count(f"<dd>{VERSION}</dd>") == 3)
 
 
 def test_the_web_server_has_the_documentation(stack):

@@ -116,6 +116,13 @@ def test_a_platform_without_pins_gets_the_same_version(tmp_path):
     assert f"postgresql={printed.split()[-1]}" in BUILD.specs
 
 
+def test_a_folder_with_another_version_is_refused_on_a_platform_without_pins(packages, tmp_path, monkeypatch):
+    monkeypatch.setenv(conda.CHANNEL_VARIABLE, str(packages))
+    assert conda.Environment(BUILD.specs).download(tmp_path)
+    with pytest.raises(conda.DownloadError, match="does not have postgresql=17"):
+        conda.Environment(("postgresql=17",)).download(tmp_path)
+
+
 def test_another_build_is_used_only_if_it_is_named_and_has_the_right_version(environment, monkeypatch):
     program = environment / "bin/postgres"
     program.write_text("#!/bin/sh\necho 'postgres (PostgreSQL) 18.1'\n")

@@ -132,7 +132,7 @@ def test_a_program_that_has_once_started_is_restarted_however_often_it_fails(sup
     pid = pid_in(tmp_path / "a.log")
     broken.touch()
     os.kill(pid, signal.SIGKILL)
-    assert all("starts again" in line for line in islice(up.stdout, 6))
+    assert ["starts again" in line for line in islice(up.stdout, 6)] == [True] * 6
 
 
 def test_a_program_that_keeps_ending_waits_longer_each_time(supervise, tmp_path):

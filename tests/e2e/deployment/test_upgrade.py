@@ -132,6 +132,10 @@ def test_a_cluster_of_0_4_0_that_was_killed_under_load_opens_in_place_and_cannot
         up.wait_ready()
         with Cluster.connect(**data_dir.client_options(), timeout=TIMEOUT_S) as client:
             assert whole_transfers(client) - set(transfers["unknown"]) == set(transfers["committed"])
+            with Cluster.connect(",".join(data_dir.node_addresses()), secret=data_dir.operator_secret_file) as operator:
+                operator.split_shard("s2")
+                eventually(lambda: "s2" in [group.group for group in operator.placement().groups if group.is_retired])
+            assert whole_transfers(client) >= set(transfers["committed"])
             check_goods(client)
         url = f"postgresql://clerk:from-the-release-before@{HOST}:{variables['TXSTORE_SQL_PORT']}/txstore"
         with psycopg.connect(url) as connection:
@@ -211,7 +215,9 @@ def test_a_node_refuses_data_of_a_newer_version_and_keeps_it(tmp_path: Path) -> 
         with closing(open_store("s1", store)) as opened:
             opened._main.execute("UPDATE engine_state SET format = 99")
         before = store.read_bytes()
-        assert "engine format 99" in startup_error(cluster, 1)
+        error = startup_error(cluster, 1)
+        assert "engine format 99" in error
+        assert "start the version of txstore that wrote it" in error
         assert store.read_bytes() == before
         append_to_journal(data, 1, [9999])
         assert "the journal has a record that this version does not know" in startup_error(cluster, 1)

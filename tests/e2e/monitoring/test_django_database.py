@@ -112,9 +112,9 @@ def test_the_store_serves_while_redis_hangs(tmp_path):
             terminate(up)
 
 
-def count_results(data_dir: DataDir, condition: str = "true") -> int:
+def count_results(data_dir: DataDir) -> int:
     with closing(sqlite3.connect(data_dir.database_file, timeout=TIMEOUT_S)) as connection:
-        return connection.execute(f"SELECT count(*) FROM monitoring_checkresult WHERE {condition}").fetchone()[0]
+        return connection.execute("SELECT count(*) FROM monitoring_checkresult").fetchone()[0]
 
 
 @contextmanager

@@ -1,0 +1,46 @@
+"""Looks up host names for clients and nodes, in threads that nothing waits for.
+
+A lookup cannot be cancelled, and may take many seconds for the name of a stopped container. In an event loop's own
+threads, it would hold up the lookups of other hosts, and the end of the process.
+
+*Invariant*: at most one lookup runs for a name, however often its callers give up and ask again.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import os
+import socket
+from concurrent.futures import Future
+from contextlib import suppress
+
+from txstore import daemons
+
+_running: dict[str, Future[list[str]]] = {}
+os.register_at_fork(after_in_child=_running.clear)
+
+
+def resolve(host: str) -> Future[list[str]]:
+    """Returns the future IP addresses of a host, which are [] if it has none now. The caller limits the time."""
+    answer: Future[list[str]] = Future()
+    answer.set_running_or_notify_cancel()  # so a caller that gives up cannot cancel it for the others
+    with suppress(ValueError):
+        answer.set_result([str(ipaddress.ip_address(host))])
+        return answer
+    if (earlier := _running.setdefault(host, answer)) is not answer:
+        return earlier
+    try:
+        if not daemons.start(f"look up {host}", _look_up, host):
+            _look_up(host)
+    except RuntimeError:  # the process may start no further thread
+        _running.pop(host).set_result([])
+    return answer
+
+
+def _look_up(host: str) -> None:
+    addresses: list[str] = []
+    try:
+        with suppress(OSError, ValueError):
+            addresses = [str(info[4][0]) for info in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    finally:
+        _running.pop(host).set_result(addresses)
