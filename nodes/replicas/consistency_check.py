@@ -11,6 +11,7 @@ Checksums detect pages that changed on the disk. This comparison detects the res
 in memory or in the write-ahead log. It also reads every page of the tables from time to time.
 
 *Invariant*: a replica counts as different only if a majority of the voters agrees on another digest of the same rows.
+Each of these has the slot in its file and can write, so a complete store can replace the one that is given up.
 Without a majority, the leader only logs the disagreement.
 *Left out*: the stores of coordinator groups, and a shard's records of transactions.
 """
@@ -138,7 +139,8 @@ class ConsistencyChecker:
     def _respond(self, leader: int, message: DigestRequest) -> None:
         group, self._pending = self._group, None
         group.flush()
-        if group.stop_reason:
+        # A blocked flush leaves the file behind the log. And a full node could neither send a store nor receive one.
+        if group.stop_reason or group.store.applied < message.slot or group.refusal:
             return
 
         def read(digest: Digest | None, error: StoreError | None) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+from unittest.mock import patch
+
 import pytest
 
-from nodes.core.engine import Engine
+from nodes.core.engine import Engine, StoreBlocked
 from nodes.replicas.consistency_check import INTERVAL_TICKS
 from nodes.replicas.driver import Driver
 from nodes.storage.sqlite.engine import SqliteEngine
@@ -58,5 +61,45 @@ def test_a_replica_that_differs_from_the_majority_gets_a_new_store(is_leader: bo
             assert driver.groups[CODE].stop_reason == ""
             assert rows_of(driver) == expected
         assert [driver.node for driver in drivers if driver.groups[CODE].consistency.fully_compared_at is not None]
+    finally:
+        simulation.cluster.close()
+
+
+def test_two_stores_that_cannot_be_written_do_not_outvote_the_complete_one() -> None:
+    simulation = Simulation(11, "calm")
+    try:
+        simulation.set_up()
+        followers = [driver for driver in simulation.cluster.drivers() if not driver.groups[CODE].served_epoch]
+        replicas = [driver.groups[CODE] for driver in simulation.cluster.drivers()]
+        with ExitStack() as blocked:
+            for driver in followers:
+                driver.groups[CODE].flush()
+                blocked.enter_context(
+                    patch.object(driver.groups[CODE].store, "commit", side_effect=StoreBlocked("full"))
+                )
+            simulation.submit([("open", list(range(1000, 1020)))], followers[0].node)
+            simulation.cluster.run(2 * PERIOD + 10 * SECOND)
+            assert len({tuple(rows_of(driver)) for driver in simulation.cluster.drivers()}) == 2
+        assert [replica.stopped for replica in replicas] == ["", "", ""]
+    finally:
+        simulation.cluster.close()
+
+
+def test_no_store_is_given_up_while_the_others_have_no_room_to_copy_theirs() -> None:
+    simulation = Simulation(11, "calm")
+    try:
+        simulation.set_up()
+        simulation.cluster.run(5 * SECOND)
+        *others, diverged = sorted(simulation.cluster.drivers(), key=lambda driver: driver.groups[CODE].served_epoch)
+        replica = diverged.groups[CODE]
+        change_a_row(simulation, diverged)
+        with ExitStack() as full:
+            for driver in others:
+                driver.disk.update("the disk is full")
+                full.enter_context(patch.object(driver.disk, "update"))
+            simulation.cluster.run(2 * PERIOD + 10 * SECOND)
+            assert not replica.stopped
+        simulation.cluster.run(2 * PERIOD + 10 * SECOND)
+        assert "differ from those that a majority" in replica.stopped
     finally:
         simulation.cluster.close()
