@@ -48,6 +48,11 @@ class ClusterIdentity(msgspec.Struct, array_like=True, frozen=True, tag=190):
     localities: dict[int, Locality] = {}
     voters: dict[str, tuple[int, ...]] = {}
 
+    @property
+    def signing_secret(self) -> bytes:
+        """Returns the incarnations of the initial nodes: random bytes that every node knows, and no client."""
+        return b"".join(sorted(self.incarnations.values()))
+
 
 def placed(identity: ClusterIdentity, localities: dict[int, Locality]) -> ClusterIdentity:
     """Completes the identity of a new cluster."""

@@ -29,6 +29,7 @@ from nodes.sql.feed import FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
 from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, Fragment, Lock, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
+from txstore.protocol import notifications
 from txstore.protocol.feed import MAX_PAGE_CHANGES, Changes
 from txstore.protocol.messages import ChangesRequest, VersionsRequest
 from txstore.protocol.versions import CATALOG_SHARD, VersionsPage
@@ -125,7 +126,7 @@ class FeedServer:
             await self._gateway.statements.catch_up(version, deadline)
 
     def _admit(self, request: ChangesRequest) -> None:
-        if request.table.startswith(SYSTEM_PREFIX):
+        if request.table.startswith(SYSTEM_PREFIX) or request.table == notifications.TABLE:
             check_reserved_table(request.table, request.user)
         if not 1 <= request.limit <= MAX_PAGE_CHANGES:
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {request.limit}")

@@ -71,6 +71,7 @@ from txstore.protocol.requests import (
     Result,
     Results,
     Statement,
+    StatementContext,
 )
 
 MAX_SAVEPOINTS = 100
@@ -103,6 +104,7 @@ class InteractiveTxn:
         self.is_busy = self.is_done = self.skips_queue = self.only_waits = False
         self._is_failed = self._is_numbered = False
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
+        self._context: StatementContext | None = None  # of the client's last statement
         self._task: Task | None = None
         self._ddl: TransactionalDdl | None = None
         self._last_response: CallResult | None = None
@@ -157,6 +159,8 @@ class InteractiveTxn:
             begun_us = self._host.env.clock_us()
             for each in message.statements:
                 each.statement_us = each.statement_us or begun_us // 1000 * 1000  # no later now() may be before it
+                if not each.is_internal:
+                    self._context = each.context
             on_executed = partial(self._on_executed, begun_us)
             self._task = Task(self._run(message.statements, deadline), on_executed)
         elif message.op == COMMIT:
@@ -307,7 +311,8 @@ class InteractiveTxn:
             self._host.counts.add(activity.COMMITTED)
             self._end(Reply(self.id, COMMITTED, result.commit_ts, 1, self.record.shards, results=[], ts=result.seen_ts))
             return
-        error, cause = self._registry.attempts.failure(result)
+        may_read = partial(self._registry.gateway.statements.authorizer.may_read, self.user, self._context)
+        error, cause = self._registry.attempts.failure(result, may_read)
         if error.info.outcome == DID_NOT_HAPPEN and cause != FENCED:  # a retry can keep this priority
             error.info.detail = {**error.info.detail, "age": self.priority.hex()}
         self._end(error, cause)

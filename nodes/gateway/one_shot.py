@@ -58,7 +58,7 @@ from nodes.sql.gather.reads import ReadContext
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
-from nodes.sql.schema import DELETE_ROWS, Fragment
+from nodes.sql.schema import DELETE_ROWS, Fragment, TableDef
 from txstore.errors import (
     DID_NOT_HAPPEN,
     UNDEFINED_TABLE,
@@ -476,6 +476,10 @@ class OneShotRequest:
         """The servers poll these tables, which must not look like the work of clients."""
         return bool(self.bounds) and self.bounds[0].reserved_table.startswith(SYSTEM_PREFIX)
 
+    def _may_read(self, table: TableDef) -> bool:
+        contexts = [statement.context for statement in self.request.statements if not statement.is_internal]
+        return self._gateway.statements.authorizer.may_read(self.user, contexts[0] if contexts else None, table)
+
     def _begin(self, commit_group: str, shards: list[str]) -> AttemptRecord:
         """Generates the id of an attempt, and tells it to the client."""
         if self._cancelled is not None:
@@ -537,7 +541,7 @@ class OneShotRequest:
         else:
             code, message, cause = "aborted", "an earlier request under the same key has its outcome", KEY_TAKEN
             if not isinstance(outcome, KeyConflict):
-                error, cause = attempts.failure(outcome)
+                error, cause = attempts.failure(outcome, self._may_read)
                 code, message = error.info.code, error.info.message
             host.counts.abort(cause)
             self._gateway.statistics.record_abort(self.bounds, self.user)
@@ -576,7 +580,7 @@ class OneShotRequest:
 
     async def _error(self, outcome: Aborted | Unknown | Unreachable) -> StoreError:
         """Returns the error of the last attempt. A retryable one carries the priority, if the oracle answers soon."""
-        error = self._gateway.attempts.failure(outcome)[0]
+        error = self._gateway.attempts.failure(outcome, self._may_read)[0]
         add_sequence_effects(error, self.bounds)
         if self._needs_steps(outcome):
             error = TransactionAborted(NEEDS_STEPS, retryable=True, detail={RETRY_NOW: True})

@@ -633,6 +633,7 @@ class Driver:
         self.node, self.boot = node, boot
         self.locality = locality or Locality(node_name(node))
         self.cluster_id = cluster_identity.cluster_id
+        self.signing_secret = cluster_identity.signing_secret
         self.shards, self.replicas = ShardMap(cluster_identity.shards), cluster_identity.replicas
         self.constants = constants or Constants()
         self.rng = env.rng
@@ -651,6 +652,12 @@ class Driver:
         self.clock = SlewingClock(env, self._on_clock_jump)
         self.disk = DiskMonitor(self)
         self.groups: dict[int, Group] = {}
+        self._create_queues()
+        self._load(records)
+        self._start_jobs(node_records, boundaries)
+
+    def _create_queues(self) -> None:
+        """These collect the work of a turn."""
         self.dirty: dict[Group, None] = {}  # the groups that may need a drain, in order
         self._outgoing: dict[int, list[tuple[int, Any]]] = {}
         self._local: deque[tuple[int, Any]] = deque()
@@ -661,8 +668,6 @@ class Driver:
         self._awaiting_sync: deque[_AwaitingSync] = deque()
         self._is_turn_due = False
         self._early: deque[tuple[int, int, Any]] = deque(maxlen=MAX_EARLY_MESSAGES)
-        self._load(records)
-        self._start_jobs(node_records, boundaries)
 
     def _load(self, records: dict[int, list[Any]]) -> None:
         """Starts the replicas and the gateway."""

@@ -205,10 +205,9 @@ class Node:
         return ClusterIdentity(secrets.token_bytes(16), incarnations, self.config.shards, self.config.replicas)
 
     def _priority_secret(self) -> bytes:
-        """Returns the incarnations of the initial nodes: random bytes that every node knows, and no client."""
         identity = self._bootstrapper.cluster_identity
         assert identity is not None, "transactions begin only in a bootstrapped cluster"
-        return b"".join(sorted(identity.incarnations.values()))
+        return identity.signing_secret
 
     def _make_transport(self) -> Transport:
         return Transport(

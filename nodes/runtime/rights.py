@@ -150,6 +150,8 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
         raise Forbidden("an application may not use temporary schemas or write materialized views; nothing happened")
     if statement.is_internal or statement.is_restore or statement.context.is_definer:
         raise Forbidden("an application may not mark its own statements as internal or restored; nothing happened")
+    if statement.now_us or statement.statement_us or statement.drawn or statement.session or statement.fires_triggers:
+        raise Forbidden("an application may not choose the time, values of sequences or its session; nothing happened")
     _require(application, READ)
     statement.lacks = tuple([right for right in (WRITE, SCHEMA) if right not in application.rights])
     statement.context = replace(statement.context, session_role_id=role_of(application.rights))

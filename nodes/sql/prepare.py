@@ -18,6 +18,7 @@ from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
+from txstore.protocol import notifications
 from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement, StatementContext, TimeSettings
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
@@ -234,7 +235,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     for name, _, _ in binder.plan.entries:
         if name in COORDINATION_TABLES and not statement.is_internal:
             bound.unlockable_table = name
-        if name.startswith(SYSTEM_PREFIX):
+        # The notifications of all databases share one table.
+        if name.startswith(SYSTEM_PREFIX) or (name == notifications.TABLE and not statement.is_internal):
             bound.reserved_table = name
     return bound
 

@@ -156,6 +156,14 @@ def _privileges_for_past(old: TableDef, new: TableDef | None) -> Privileges:
         return now
     if old.kind == TABLE:
         same = {old.columns[at].name for at in old.visible if old.id == new.id and old.columns[at] == new.columns[at]}
+        if now.acl and (old.id != new.id or not set(old.visible).issubset(new.visible)):
+            # It may have lost a column, which a later grant was not meant to show.
+            readers = {
+                now.owner,
+                then.owner,
+                *[grant.grantee for grant in then.acl or () if "SELECT" in grant.privileges],
+            }
+            now = replace(now, acl=tuple([grant for grant in now.acl if grant.grantee in readers]))
         return replace(now, columns=tuple([each for each in now.columns if each[0] in same]))
     if old.script == new.script or then == now:
         return now

@@ -159,7 +159,7 @@ def test_limits_protect_the_senders_and_the_server(server: SqlServer, connection
         slow.execute("LISTEN flood")
         with pytest.raises(psycopg.errors.InsufficientPrivilege):
             slow.execute("NOTIFY flood")
-        with pytest.raises(psycopg.errors.FeatureNotSupported), writer.transaction():
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
             writer.execute("SELECT * FROM txstore_notifications")
         with pytest.raises(psycopg.errors.ProgramLimitExceeded):
             writer.execute(flood, [100])

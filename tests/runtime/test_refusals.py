@@ -42,7 +42,7 @@ def error_for(
 ) -> tuple[ConflictInfo, str]:
     key = keys.encode(TYPES[:width], VALUES[:width])
     refusal = Refused(TXN, "s1", cause, winner=winner, table=table, waited_ms=waited_ms, key=key)
-    error = error_of(refusal, {4: VISITS}.get)
+    error = error_of(refusal, {4: VISITS}.get, may_read=lambda table: True)
     assert isinstance(error, Conflict)
     assert error.info.retryable
     conflict = error.info.conflict
@@ -70,7 +70,9 @@ def test_the_message_shows_the_values_of_an_index_key() -> None:
     columns = indexes.columns_of(detail, VISITS)
     index = TableDef(5, "by_place", 5, 1, columns, (0, 1, 2, 3), (0,), kind=INDEX, detail=detail)
     key = keys.encode(["BYTEA"] * 4, indexes.entry(index, ["it", None, "1.5"], VALUES)[:4])
-    error = error_of(Refused(TXN, "s1", WOUNDED, winner=OTHER, table=5, key=key), {5: index}.get)
+    error = error_of(
+        Refused(TXN, "s1", WOUNDED, winner=OTHER, table=5, key=key), {5: index}.get, may_read=lambda table: True
+    )
     assert "needs the key (lower(place), n, n * 0.5) = (it, None, ?) of index by_place" in str(error)
 
 
@@ -102,7 +104,7 @@ def test_a_stale_plan_names_the_changed_table() -> None:
 def test_long_values_are_truncated_only_in_the_message() -> None:
     text = "x" * 1_000
     refusal = Refused(TXN, "s1", WOUNDED, winner=OTHER, table=4, key=keys.encode(["TEXT"], [text]))
-    info = error_of(refusal, {4: VISITS}.get).info
+    info = error_of(refusal, {4: VISITS}.get, may_read=lambda table: True).info
     assert info.conflict is not None
     assert info.conflict.key == [text]
     assert "x" * MAX_CHARACTERS not in info.message
@@ -115,13 +117,16 @@ def test_every_cause_has_a_name_for_the_counters() -> None:
     assert NOT_LEADER not in CAUSES
     assert cause_of(Refused(TXN, "s1", WOUNDED)) == "wounded"
     failed = Refused(TXN, "s1", FAILED, error=ErrorInfo("constraint", "a CHECK", "23514"))
-    assert (cause_of(failed), error_of(failed, {4: VISITS}.get).info.code) == ("constraint", "constraint")
+    assert (cause_of(failed), error_of(failed, {4: VISITS}.get, may_read=lambda table: True).info.code) == (
+        "constraint",
+        "constraint",
+    )
 
 
 @pytest.mark.parametrize(("reason", "retryable"), [(FENCED, False), ("in doubt: its gateway did not decide", True)])
 def test_an_abort_says_whether_another_try_can_help(reason: str, retryable: bool) -> None:
     """A caller who fenced a transaction relies on it never happening. Nobody relies on an abort by its commit group."""
     refusal = Refused(b"", "s1", ENDED, error=ErrorInfo("aborted", reason, "40000"))
-    info = error_of(refusal, {}.get).info
+    info = error_of(refusal, {}.get, may_read=lambda table: True).info
     assert (info.code, info.outcome, info.retryable) == ("aborted", DID_NOT_HAPPEN, retryable)
     assert reason in info.message

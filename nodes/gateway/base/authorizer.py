@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from nodes.gateway.base.catalog import Catalog
 from nodes.sql.databases import database_def, require_database
 from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema
-from nodes.sql.schema import SCHEMA, SEQUENCE, TableDef
+from nodes.sql.schema import INDEX, SCHEMA, SEQUENCE, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol import applications, temporary
 from txstore.protocol.ids import MAX_USER
@@ -95,6 +95,21 @@ class Authorizer:
             return READ_ALL in self._roles.of(self._login(user, certified))
         except BadRequest:
             return False
+
+    def may_read(self, user: int, context: StatementContext | None, entry: TableDef) -> bool:
+        """Returns whether the user has SELECT on this table, or on the table of this index. `context` is that
+        of one of its own statements, if it has sent any."""
+        if context is None:
+            return self.reads_all(user, 0)
+        if self.reads_all(user, context.session_role_id):
+            return True
+        table = self._catalog.table(entry.depends_on[0]) if entry.kind == INDEX and entry.depends_on else entry
+        try:
+            role = self._login(user, context.session_role_id)
+            database = require_database(self._catalog.table, context.database)
+        except BadRequest:
+            return False
+        return table is not None and self._roles.holds(role, "SELECT", table, database)
 
     def connect(self, user: int, certified: int, name: str) -> int:
         """Returns the user's own role. Raises BadRequest unless it may connect to the database."""

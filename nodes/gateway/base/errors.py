@@ -62,8 +62,8 @@ def cause_of(refusal: Refused) -> str:
     return CAUSES.get(refusal.cause, "ended")
 
 
-def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
-    """`table_of` looks up a table's definition by its id."""
+def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef], bool]) -> StoreError:
+    """`table_of` looks up a table's definition by its id. A conflict shows its key if the client `may_read` that."""
     cause = refusal.cause
     if cause == FAILED and refusal.error is not None:
         return StoreError.of(refusal.error)
@@ -81,7 +81,8 @@ def error_of(refusal: Refused, table_of: TableOf) -> StoreError:
         return Unavailable(message, detail=dict(info.detail))
     if cause == TXN_TOO_OLD:
         return Unavailable(f"the attempt came so late to {refusal.shard} that it was refused; it did not happen")
-    return _conflict(refusal, table_of(refusal.table))
+    table = table_of(refusal.table)
+    return _conflict(refusal, table, key_values(table, refusal.key) if table is not None and may_read(table) else [])
 
 
 def table_changed() -> Conflict:
@@ -95,9 +96,8 @@ def txn_timed_out(timeout_ms: int) -> TransactionAborted:
     return TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate="25P04")
 
 
-def _conflict(refusal: Refused, table: TableDef | None) -> Conflict:
+def _conflict(refusal: Refused, table: TableDef | None, key: list[Value]) -> Conflict:
     winner = ids.to_text(refusal.winner) if refusal.winner else ""
-    key = [] if table is None else key_values(table, refusal.key)
     where = describe_named_lock(refusal.key) if refusal.shard == GATEWAY else describe_lock(table, key)
     message, help = _explained(refusal, winner, where)
     name = "" if table is None else table.name

@@ -27,6 +27,7 @@ class GatewayHost(Protocol):
     shards: ShardMap
     coordinators: int
     cluster_id: bytes
+    signing_secret: bytes  # see `ClusterIdentity`
     rng: random.Random
     env: Environment
     constants: Constants

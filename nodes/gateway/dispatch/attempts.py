@@ -34,6 +34,7 @@ from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.errors import UNANSWERED, cause_of, error_of
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.tasks import Deadlines, Future
+from nodes.sql.schema import TableDef
 from txstore.errors import OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol import ids
 
@@ -139,10 +140,12 @@ class AttemptRegistry:
             return None
         return Refused(txn, ids.commit_group_of(txn), TXN_TOO_OLD)
 
-    def failure(self, outcome: Aborted | Unknown | Unreachable) -> tuple[StoreError, str]:
+    def failure(
+        self, outcome: Aborted | Unknown | Unreachable, may_read: Callable[[TableDef], bool]
+    ) -> tuple[StoreError, str]:
         """Returns the error for the client, and the cause of the abort ("" if the attempt may have committed)."""
         if isinstance(outcome, Aborted):
-            return error_of(outcome.refusal, self._catalog.table_of), cause_of(outcome.refusal)
+            return error_of(outcome.refusal, self._catalog.table_of, may_read), cause_of(outcome.refusal)
         if isinstance(outcome, Unknown):
             return OutcomeUnknown(f"{outcome.reason}: ask for the transaction status, or fence it"), ""
         message = "the rows of all shards had come, but were not merged by the deadline"

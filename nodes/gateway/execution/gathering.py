@@ -25,6 +25,7 @@ import msgspec
 
 from nodes.core.limits import is_overflow
 from nodes.core.txn.gateway.session import DONE
+from nodes.gateway.base.cursors import seal, unseal
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.access import LockingAccess, ReadCommittedAccess, SearchAbandoned, SnapshotAccess
 from nodes.gateway.execution.effects import earlier_effects, record_effects
@@ -668,7 +669,7 @@ class PageExecutor(GatherExecutor):
         named = self._context.shards.live_within(int(page.shard[1:])) if page.shard else []
         self._shards, self._may_use_index = [f"s{each}" for each in named], True
         if page.after:
-            cursor = read_cursor(page.after, self._table, stream.order)
+            cursor = read_cursor(unseal(self._gateway.host.signing_secret, page.after), self._table, stream.order)
             self._last, self._rows = cursor.last, min(self._rows, 2 * cursor.rows)
             self._gathered = msgspec.structs.replace(
                 self._gathered, values=[*self._gathered.values[:-1], cursor.now_us]
@@ -692,7 +693,8 @@ class PageExecutor(GatherExecutor):
             (scans[stream.scan],) = await self._reads.fetch([ReadPlan(self._context, self._table, parts, "by key")])
         cursor = PageCursor(self._table.id, stream.order, last, self._rows, self._gathered.values[-1])
         end = END_OF_SHARD if self._shards else b""
-        empty = Result(list(self._bound.columns), next=msgspec.msgpack.encode(cursor) if last else end)
+        following = seal(self._gateway.host.signing_secret, msgspec.msgpack.encode(cursor)) if last else end
+        empty = Result(list(self._bound.columns), next=following)
         if spills:
             return await SpillingExecutor(self).run_spilled(scans, msgspec.msgpack.encode(empty))
         return await self._evaluate(scans, is_last=True, prior_result=msgspec.msgpack.encode(empty))

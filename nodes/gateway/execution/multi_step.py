@@ -104,7 +104,7 @@ async def run_internal_txn(gateway: Services, user: int, deadline: int, work: Tx
             raise Unavailable("a part of the schema change was not done by the deadline; nothing happened")
         is_cancelled = outcome.refusal.error is not None and outcome.refusal.error.sqlstate == CANCELLED
         if is_cancelled or outcome.refusal.cause not in (WOUNDED, DEADLOCK, ENDED, TXN_TOO_OLD):
-            raise attempts.failure(outcome)[0]
+            raise attempts.failure(outcome, may_read=lambda table: False)[0]
 
 
 def _validate(attempts: AttemptRegistry, txn: bytes, rows: object, callback: Callable[[Refused | None], None]) -> None:

@@ -85,6 +85,8 @@ REFUSED: dict[str, Callable[[Cluster], object]] = {
         Request([Statement("SELECT 1")], conditions=[Statement("TABLE items")])
     ),
     "too many fences": lambda app: app.execute("SELECT 1", fence=("0" * 32 + "YQ",) * (rights.MAX_FENCES + 1)),
+    "time": lambda app: app.submit(Request([Statement("SELECT now()", now_us=1)])),
+    "sequences": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", drawn={1: (7, True, 5)})])),
     "restore": lambda app: app.submit(Request([Statement("INSERT INTO items VALUES (9)", is_restore=True)])),
     "system table": lambda app: app.query("SELECT * FROM txstore_system_credentials"),
     "all decisions": lambda app: app.execute("DELETE FROM txstore_decisions"),
