@@ -295,6 +295,8 @@ class PostgresBuilds(StatusCheck):
         for name, build in builds.items():
             if missing := sorted(extensions.difference(build["extensions"].split())):
                 problems.append((WARN, f"{name} lacks {', '.join(missing)}"))
+            if features := build.get("missing_confinement"):
+                problems.append((WARN, f"{name} cannot confine its PostgreSQL: use a kernel that offers {features}"))
         if problems:
             yield CheckSample(CLUSTER, worst([each for each, _ in problems]), "; ".join(each for _, each in problems))
         elif builds:

@@ -4,6 +4,7 @@ and evaluates those that the shards cannot (docs/architecture/8-sql.md).
 | file | what it does |
 |---|---|
 | `server.py`, `setup/` | start the server, and start it again if it dies |
+| `confinement.py` | keeps the server from the node's files and from the network |
 | `connection.py` | connects a worker process to a database of its own |
 | `database.py` | creates the catalog's entries there when a statement needs them |
 | `analysis.py`, `rewriting.py` | make the plan of a text |

@@ -105,10 +105,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         stmt = stmt.edited(edits)
         plan, query = describe(database, stmt.sql)
     plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
-    plan.is_explained = stmt.is_explained
-    plan.explain_format = text.explain_format(sql) if stmt.is_explained else "text"
-    if stmt.is_explained and plan.kind != "select" and text.asks_to_analyze(sql):
-        raise NotSupported(_ANALYZED_WRITE)
+    if stmt.is_explained:
+        _mark_explained(database, plan, sql, query)
     if plan.kind in (BLOCK, CALL) or _runs_code(database, query):
         return _plan_code(database, plan, stmt.sql, query)
     permission_checks.check(database, plan, query, loaded, lambda: _generic_plan(database, stmt.sql, loaded))
@@ -132,6 +130,15 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
     return plan
+
+
+def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> None:
+    plan.is_explained = True
+    plan.explain_format = text.explain_format(sql)
+    if plan.kind != "select" and text.asks_to_analyze(sql):
+        raise NotSupported(_ANALYZED_WRITE)
+    relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
+    permission_checks.refuse_explaining_barriers(database, relation_ids)
 
 
 def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str], query: Node) -> None:

@@ -19,11 +19,12 @@ from nodes.core.engine import Evaluator
 from nodes.postgres import loader
 from nodes.postgres.analysis import refuse_physical
 from nodes.postgres.bodies import is_recorded
-from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
+from nodes.postgres.connection import FIRST_USER_ID, Result, missing_function, quote_literal
 from nodes.postgres.context import enter_sql, leave_sql
 from nodes.postgres.database import MAX_DEAD_ROWS, EmbeddedDatabase
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes, read_sequences
 from nodes.postgres.nested_privileges import NestedPrivileges
+from nodes.postgres.permission_checks import refuse_explaining_barriers
 from nodes.postgres.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, EventRecorder, Recorder
 from nodes.postgres.replay import Replayed, ReplayRecorder
 from nodes.postgres.sandbox import Sandbox, relations_in
@@ -169,6 +170,7 @@ class _Run(Evaluation):
         database.connection.watch()
         database.recompile()
         self._recorder = Recorder()
+        self._missing_functions = database.missing_functions  # its query must not get the client's search path
         outcome.found = self.run()
         outcome.notices, outcome.seq_starts = self._recorder.notices, self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
@@ -292,6 +294,7 @@ class _Run(Evaluation):
             self._outcome.has_timed_out = time.monotonic() - begun >= discovery.timeout_ms / 1000
             if connection.is_open:
                 self._end_code(ending, free)
+        self._raise_caught_refusal()
         if isinstance(self._recorder, ReplayRecorder) and self._recorder.changes_schema:
             self._written = []
             self._outcome.replay = self._replay(self._recorder) if discovery.is_replayed else []
@@ -300,6 +303,13 @@ class _Run(Evaluation):
         return found
 
     # -- after the statement
+
+    def _raise_caught_refusal(self) -> None:
+        """PostgreSQL would have raised no error, so a handler that has caught ours has led the code astray."""
+        if self._recorder.refusal:
+            raise NotSupported(self._recorder.refusal)
+        if called := self._recorder.functions & self._missing_functions.keys():
+            raise missing_function(self._missing_functions[min(called)])
 
     def _replay(self, recorder: ReplayRecorder) -> list[Replayed]:
         called = [*self._code, *filter(None, map(self._database.entry_of, recorder.functions))]
@@ -511,7 +521,7 @@ class _Dependencies:
         plan, plans = replace(self._plan, resolves_conflicts=True), list[ReadPlan]()
         for number, (at, new) in enumerate(versions.items()):
             stored = plan.tables[at]
-            is_comparable = new and before and not stored.table.has_hidden_key
+            is_comparable = new and before and not self._work.is_dry_run and not stored.table.has_hidden_key
             old = loader.parse_rows(before[number], stored.table, stored.indexes, set()) if is_comparable else []
             deltas, keys = as_changes(stored, old, new), {rows.key_of(stored.table, each.row) for each in old}
             deltas[stored.table.id].added = [e.row for e in new if rows.key_of(stored.table, e.row) not in keys]
@@ -524,6 +534,8 @@ class _Dependencies:
 
     def _add_entries(self) -> None:
         outcome, ids = self._outcome, {id for printed in self._recorder.plans for id in relations_in(printed)}
+        if self._work.explains:  # PostgreSQL may have inlined a function that uses such a view
+            refuse_explaining_barriers(self._database, ids)
         used = [*[each.table for each in outcome.plan.tables], *[each for each, _ in outcome.plan.sequences]]
         used += [each for id in sorted(ids) if (each := self._database.entry_of(id)) and each.kind == VIEW]
         for each in [each for each in used if each.name.startswith(RESERVED_PREFIX)]:

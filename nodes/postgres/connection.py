@@ -62,7 +62,8 @@ _CLASSES: dict[str, type[StoreError]] = {
     "0A": NotSupported, "23": ConstraintViolation, "44": ConstraintViolation, "53": TooLarge, "54": TooLarge,
 }  # fmt: skip
 # setup/ denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
-_DENIED = re.compile(r"permission denied for function (?!pg_(?:read_|ls_|stat_file)|lo_..port)(\w+)")
+FILE_FUNCTIONS = "pg_(?:read_|ls_|stat_file)|lo_..port"
+_DENIED = re.compile(rf"permission denied for function (?!{FILE_FUNCTIONS})(\w+)")
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
 _NOT_GRANTED = ("01006", "01007")
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")
@@ -349,6 +350,13 @@ def _field(result: Result, name: DiagnosticField) -> str:
     return (result.error_field(name) or b"").decode(errors="replace")
 
 
+def missing_function(name: str) -> NotSupported:
+    return NotSupported(
+        f"the function {name}: remove it from this statement, or from the view, CHECK or default that calls it"
+        " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/reference/sql.md"
+    )
+
+
 def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
     field = partial(_field, result)
     sqlstate, message = field(DiagnosticField.SQLSTATE), field(DiagnosticField.MESSAGE_PRIMARY)
@@ -364,10 +372,7 @@ def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
     if message == "invalid transaction termination":
         return NotSupported("COMMIT or ROLLBACK in a procedure or a DO block: end the transaction in the client")
     if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)) and denied[1] not in routines:
-        return NotSupported(
-            f"the function {denied[1]}: remove it from this statement, or from the view, CHECK or default that calls it"
-            " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/reference/sql.md"
-        )
+        return missing_function(denied[1])
     if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
         return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
     if message.startswith("permission denied to create temporary tables"):

@@ -33,17 +33,21 @@ def _refill_sql(database: EmbeddedDatabase) -> str:
     return f"CALL txstore_refill({'NULL' if view == '*' else quote_literal(view)})" if view else ""
 
 
+def set_role_sql(database: EmbeddedDatabase) -> str:
+    return f"CALL pg_catalog.txstore_set_role({database.context.role_id}, {database.context.session_role_id})"
+
+
 def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
     """Returns the statements that come before a client's text. Raises BadRequest."""
     script = [time_settings_sql(times), *[f"SET LOCAL {name} = {sql}" for name, sql in _settings(database).items()]]
-    set_role = f"CALL pg_catalog.txstore_set_role({database.context.role_id}, {database.context.session_role_id})"
-    return "; ".join(filter(None, [_refill_sql(database), set_role, *script]))
+    return "; ".join(filter(None, [_refill_sql(database), set_role_sql(database), *script]))
 
 
 def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
     """Returns the statements that undo `enter_sql`, and a changed search path. The rollback does that too."""
     script = [f"SET LOCAL {name} TO DEFAULT" for name in dict.fromkeys(["role", "search_path", *_settings(database)])]
-    return "; ".join(script if times == DEFAULT_TIMES else [*script, time_settings_sql(STORED_TIMES)])
+    may_have_other_times = times != DEFAULT_TIMES or database.connection.effects  # by set_config
+    return "; ".join([*script, time_settings_sql(STORED_TIMES)] if may_have_other_times else script)
 
 
 def enter(database: EmbeddedDatabase, times: TimeSettings) -> None:

@@ -14,6 +14,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from functools import cached_property
 from typing import NamedTuple
 
 import msgspec
@@ -24,7 +25,7 @@ from nodes.postgres import privileges
 from nodes.postgres.altering import alter_table_sql
 from nodes.postgres.bodies import adapted_function
 from nodes.postgres.collations import fold
-from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
+from nodes.postgres.connection import FILE_FUNCTIONS, FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.postgres.databases import listing_sql
 from nodes.postgres.rewriting import script_with_calls, script_with_keywords
 from nodes.postgres.temp_files import CACHE_DATABASE
@@ -181,10 +182,7 @@ class EmbeddedDatabase:
         stale -= altered.keys()
         names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
         drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
-        script = [
-            f"DROP {'ROUTINE' if loaded.kind in ROUTINES else loaded.kind} IF EXISTS {loaded.sql_name} CASCADE"
-            for loaded in drops
-        ]
+        script = [f"DROP {drop_keyword(loaded.kind)} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
         if names:
             self._commit(
                 [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
@@ -436,8 +434,9 @@ class EmbeddedDatabase:
 
     def _without_domain_checks(self, entry: TableDef, script: str) -> str:
         """A domain would validate the constant arrays and records in a script again, and might refuse them by now."""
-        has_constant = "}'::" in script or ")'::" in script
-        if not has_constant or all(each.kind != DOMAIN for each in closure([entry], self.entries.dependencies)):
+        if not may_check_domains(script) or all(
+            each.kind != DOMAIN for each in closure([entry], self.entries.dependencies)
+        ):
             return script
         return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
 
@@ -513,6 +512,13 @@ class EmbeddedDatabase:
     def function(self, id: str) -> str:
         return self._name("SELECT txstore_qualified(oid, proname) FROM pg_proc WHERE oid = ", id)
 
+    @cached_property
+    def missing_functions(self) -> dict[str, str]:
+        """Maps the ids of the built-in functions that the store does not have to their names."""
+        query = f"""SELECT oid, proname FROM pg_proc WHERE oid < {FIRST_USER_ID} AND proacl IS NOT NULL
+            AND proname !~ '^(txstore_|{FILE_FUNCTIONS})' AND NOT has_function_privilege('public', oid, 'EXECUTE')"""
+        return dict(self.connection.rows(query))
+
     def type(self, id: str) -> str:
         """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
         return self.result_type(id)[0]
@@ -568,6 +574,16 @@ _TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WH
     format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
     pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
     WHERE given.oid = """
+
+
+def drop_keyword(kind: str) -> str:
+    """DROP AGGREGATE wants other arguments than `sql_name` has. DROP ROUTINE would also match OUT parameters."""
+    return "ROUTINE" if kind == "aggregate" else kind
+
+
+def may_check_domains(script: str) -> bool:
+    """Returns whether a printed definition may have a constant array or record."""
+    return "}'::" in script or ")'::" in script
 
 
 def _in_namespace(local: ObjectName, namespace: str) -> ObjectName:

@@ -34,7 +34,7 @@ from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.descriptions import describe_after, describe_before
 from nodes.postgres.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
 from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
-from nodes.postgres.reloading import refuse_unloadable
+from nodes.postgres.reloading import reading_printed_texts, refuse_unloadable
 from nodes.postgres.rewriting import ddl_time_literals, with_calls
 from nodes.postgres.sandbox import LoadingSandbox, Sandbox
 from nodes.postgres.worker import process, with_database
@@ -219,7 +219,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        after = describe_after(database, objects, before)
+        with reading_printed_texts():
+            after = describe_after(database, objects, before)
         old_names = {each.name for each in before.values()}
         refuse_other_sessions([each for each in after.values() if each.name not in old_names], self.request.context)
         if database.connection.is_watched and not is_restore:
@@ -255,7 +256,8 @@ def _creation_in(sql: str) -> Creation:
 def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
     database.connection.sandbox = LoadingSandbox()
     try:
-        database.connection.run(f"CALL txstore_fold_constants('{{{','.join(ids)}}}')")
+        with reading_printed_texts():
+            database.connection.run(f"CALL txstore_fold_constants('{{{','.join(ids)}}}')")
     finally:
         database.connection.sandbox = Sandbox()
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.privileges import OWNED_KINDS
 from nodes.sql import tree
+from nodes.sql.catalog import closure
 from nodes.sql.plan import Plan
 from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
-from nodes.sql.schema import VIEW, TableDef
+from nodes.sql.schema import TABLE, VIEW, TableDef
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import ADMIN
 
+_BARRIER = re.compile("security_barrier=(?!false|off)")
 _SEQUENCE_PRIVILEGES = {"nextval": "USAGE, UPDATE", "setval": "UPDATE"}
 # The role pg_read_all_data may read these tables, which describe the embedded server.
 _HIDDEN_TABLES = {"1260": "pg_authid", "2619": "pg_statistic", "3429": "pg_statistic_ext_data"}
@@ -41,6 +44,16 @@ def check(
         if not plan.is_explained and any(_writes(database, node) for node in tree.walk(query)):
             error.info.detail = {**error.info.detail, DENIED_WRITE: True}
         plan.denial, plan.is_reusable = error.info, False
+
+
+def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str]) -> None:
+    """Our EXPLAIN runs the statement and counts the rows that it reads, also those that a view hides."""
+    entries = database.entries
+    used = closure(filter(None, map(database.entry_of, relation_ids)), entries.dependencies)
+    barriers = [entry for entry in used if entry.kind == VIEW and _BARRIER.search(entry.script)]
+    for table in [entry for entry in closure(barriers, entries.dependencies) if entry.kind == TABLE]:
+        if not database.roles.holds(database.context.role_id, "SELECT", table, entries.database):
+            raise NotSupported("EXPLAIN of a security_barrier view without SELECT on its tables: ask its owner")
 
 
 def _writes(database: EmbeddedDatabase, node: Node) -> bool:

@@ -18,7 +18,8 @@ from txstore.protocol.roles import ADMIN, PUBLIC, Grant, Privileges
 OWNED_KINDS = {
     **dict.fromkeys(("table", "view"), ("{}::regclass", "TABLE", 8)),
     **dict.fromkeys(("type", "domain"), ("{}::regtype", "TYPE", 1)),
-    **dict.fromkeys(("function", "procedure", "aggregate"), ("{}::regprocedure", "ROUTINE", 1)),
+    **dict.fromkeys(("function", "aggregate"), ("{}::regprocedure", "FUNCTION", 1)),
+    "procedure": ("{}::regprocedure", "PROCEDURE", 1),
     "sequence": ("{}::regclass", "SEQUENCE", 3),
     "schema": ("{}::regnamespace", "SCHEMA", 2),
     "collation": ("{}::regcollation", "", 0),

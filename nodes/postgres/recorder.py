@@ -26,6 +26,7 @@ OWN_TIMES_SQL = "SELECT " + ", ".join(
 )
 
 _VERSION, _EVENT = "TX002", "TX004"  # see setup/40-routines.sql
+_REFUSAL = "TX005"  # see setup/10-base.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
@@ -57,6 +58,7 @@ class Recorder(Sandbox):
         self.physical: set[str] = set()
         self.versions: list[tuple[str, str]] | None = []
         self.notices: list[dict[str, str]] = []
+        self.refusal = ""  # the first feature that one of our functions has refused
         self.changes_schema = False
         self.has_generic_scans = False
         self._plan_count = self._scan_count = 0
@@ -127,6 +129,8 @@ class Recorder(Sandbox):
             self._planning[len(stack.partition("\n")[2])] = fields["message"]
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
+        elif fields["sqlstate"] == _REFUSAL and is_raised_by("txstore_refuse", stack):
+            self.refusal = self.refusal or truncate_message(fields.get("message", ""))
         elif fields["sqlstate"] == _VERSION and self.versions is not None:
             self.versions.append((fields.get("more", ""), fields.get("message", "")))
             self._version_bytes += sum(map(len, self.versions[-1]))

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.postgres.bodies import SCHEMA_CHANGES
+from nodes.postgres.context import set_role_sql
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.grants import is_on_database
 from nodes.postgres.recorder import Recorder, functions_in, has_scan
@@ -88,7 +89,8 @@ class ReplayRecorder(Recorder):
     def begin(self, allows_ddl: bool) -> None:
         """Call it with the statement's settings. A read may as well fail at its first DDL, because it comes again."""
         call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
-        self._top.styles = self._database.connection.rows(f"{call}; SELECT pg_catalog.txstore_styles()")[0][0]
+        script = f"SET LOCAL ROLE NONE; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
+        self._top.styles = self._database.connection.rows(script)[0][0]
 
     # -- during the run
 

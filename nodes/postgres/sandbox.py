@@ -23,6 +23,7 @@ _ROUTINE = re.compile(
 )
 _UTILITY = re.compile(r"\{QUERY [^{]*:utilityStmt \{(\w+)")
 _RELATION = re.compile(r" :relid (\d+) ")
+_STATISTICS = re.compile(r" :relid (2619|3429) ")  # these catalogs have samples of the loaded rows
 _CALLED = re.compile(r" :funcexpr \{FUNCEXPR :funcid (\d+) ")
 _WRITE = re.compile(r" :resultRelation [1-9]| :funcid (1574|1576|1765) ")  # also nextval and setval
 _KEYWORD = re.compile(r"\{SQLVALUEFUNCTION :op ([0-8]|12|13) ")  # the clock, SESSION_USER and CURRENT_CATALOG
@@ -91,7 +92,7 @@ class Sandbox:
         return _NAMES.get(utility) or f"this command in a function or a DO block ({statement:.200}): send it by itself"
 
     def _on_query(self, tree: str, stack: str) -> str:
-        if not relations_in(tree) and not _WRITE.search(tree):
+        if not relations_in(tree) and not _WRITE.search(tree) and not _STATISTICS.search(tree):
             return ""
         return (
             "a function that uses tables or sequences in an index, a generated column, a schema change or TRUNCATE:"

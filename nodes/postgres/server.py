@@ -2,7 +2,7 @@
 
 The server has nothing that must survive, so it always starts from a fresh copy of a template, in the directory for
 temporary files. It listens only on a Unix socket there. PostgreSQL refuses to run as root, so under root it runs as
-`nobody`.
+`nobody`. confinement.py keeps it from the node's files and from the network.
 
 *Invariant*: the server ends with the process that keeps it, and its directory is deleted then or at the next start.
 """
@@ -25,10 +25,12 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nodes.pidfd import pidfd_open
+from nodes.postgres.confinement import confine
 from nodes.postgres.connection import SUPERUSER, shrink_abandoned
 from nodes.postgres.installation import BUILD, PostgresStartError, installation
 
@@ -73,7 +75,7 @@ class PostgresServer:
                 try:
                     with self._locked_directory():
                         self._run(shutdown_fd)
-                except (OSError, tarfile.TarError) as error:
+                except (OSError, subprocess.SubprocessError, tarfile.TarError) as error:
                     log.error("the private PostgreSQL cannot start: %s", error)
                 select.select([shutdown_fd], [], [], max(0.0, begun + RESTART_DELAY_S - time.monotonic()))
         finally:
@@ -168,18 +170,22 @@ class PostgresServer:
         self._run_to_completion("postgres", *single, "template1", stdin_text=sql)
 
     def _run_to_completion(self, *command: Any, stdin_text: str = "") -> None:
-        process = self._start(*command, stderr=subprocess.PIPE)
+        # These run only our own scripts, and need a shell.
+        process = self._start(*command, stderr=subprocess.PIPE, is_trusted=True)
         _, printed = process.communicate(stdin_text)
         if process.returncode:
             raise PostgresStartError(f"{command[0]} failed: {printed[-1000:]}")
 
-    def _start(self, program: str, *arguments: Any, stderr: int | None) -> subprocess.Popen[str]:
+    def _start(
+        self, program: str, *arguments: Any, stderr: int | None, is_trusted: bool = False
+    ) -> subprocess.Popen[str]:
+        prepare = partial(self._prepare_process, program, is_trusted)
         return subprocess.Popen(
             [self._programs / program, *arguments], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=stderr,
-            text=True, cwd=self.socket_dir, env={"LC_ALL": "C"}, preexec_fn=self._confine,
+            text=True, cwd=self.socket_dir, env={"LC_ALL": "C"}, preexec_fn=prepare,
         )  # fmt: skip
 
-    def _confine(self) -> None:
+    def _prepare_process(self, program: str, is_trusted: bool) -> None:
         if self._user is not None:
             os.setgroups([])
             os.setgid(self._user.pw_gid)
@@ -188,6 +194,8 @@ class PostgresServer:
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         signal.signal(signal.SIGQUIT, signal.SIG_DFL)  # a background job ignores it, so an early one would be lost
         ctypes.CDLL(None).prctl(_PARENT_DEATH_SIGNAL, signal.SIGQUIT)
+        if not is_trusted:
+            confine(self._programs / program, self.socket_dir)
 
 
 def _setup_script() -> str:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from nodes.core.engine import Evaluator
 from nodes.postgres.analysis import analyse
 from nodes.postgres.builds import BUILD_SQL
+from nodes.postgres.confinement import missing_features
 from nodes.postgres.connection import PostgresConnection, PostgresLost
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.databases import Catalogs, suffix_of
@@ -259,7 +260,8 @@ class WarmUp(msgspec.Struct, array_like=True, tag="warm"):
     result_type: ClassVar[Any] = dict[str, str]
 
     def run(self, _: object = None) -> dict[str, str]:
-        return dict(process.connected(DatabaseDef()).connection.rows(BUILD_SQL))
+        build = dict(process.connected(DatabaseDef()).connection.rows(BUILD_SQL))
+        return build | {"missing_confinement": " and ".join(missing_features())}
 
 
 def _binder(database: EmbeddedDatabase, key: Any, now_us: int) -> Binder:

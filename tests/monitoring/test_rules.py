@@ -151,6 +151,7 @@ def test_clocks_are_compared_with_the_median_whichever_node_answers(ahead_ms, st
         ({"icu": "153.120"}, FAIL, "icu collations differ: n1 has 153.128, n2 has 153.120"),
         ({"libc": "none"}, WARN, "libc collations differ"),
         ({"extensions": "citext"}, WARN, "n2 lacks pgcrypto"),
+        ({"missing_confinement": "Landlock"}, WARN, "n2 cannot confine its PostgreSQL"),
     ],
 )
 def test_a_node_with_another_build_of_postgresql_is_noticed(change, state, message):

@@ -22,7 +22,6 @@ LONG_SCRIPTS = (
     "bulk_triggers",
     "routine_definitions",
     "routine_surroundings",
-    "reloading",
     "small_changes",
     "routine_edge_cases",
     "inline",

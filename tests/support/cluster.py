@@ -52,7 +52,7 @@ NO_REBALANCING = {"rebalance_after_ms": 3_600_000}
 _DROP_STATEMENTS = """SELECT format('DROP %s IF EXISTS %s CASCADE', coalesce(
     (SELECT 'materialized view' FROM pg_class WHERE oid = id AND relkind = 'm'), replace(kind, 'aggregate', 'routine')),
     CASE WHEN kind IN ('schema', 'extension') THEN quote_ident(word) ELSE format('%I.%I', schema, word) END
-    || txstore_arguments(id))
+    || concat((SELECT '(' || oidvectortypes(proargtypes) || ')' FROM pg_proc WHERE oid = id)))
     FROM pg_catalog.txstore_objects WHERE kind NOT IN ('index', 'foreign key', 'trigger')
     AND word !~ '^txstore_(tables|system_state)$' AND schema !~ '^pg_temp'
     ORDER BY kind = 'sequence'"""

@@ -27,7 +27,7 @@ class _ReferenceServer(PostgresServer):
             self._run_to_completion(
                 "initdb", "-D", data, "-U", "postgres", "-A", "trust", "-N", f"--locale={locale}", "--encoding=UTF8"
             )
-            with self._start("postgres", "-D", data, *options, stderr=subprocess.PIPE) as process:
+            with self._start("postgres", "-D", data, *options, stderr=subprocess.PIPE, is_trusted=True) as process:
                 try:
                     yield process
                 finally:

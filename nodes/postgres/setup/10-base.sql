@@ -56,11 +56,54 @@ GRANT SELECT ON pg_catalog.txstore_databases TO PUBLIC;
 CREATE FUNCTION pg_catalog.txstore_session() RETURNS json STABLE LANGUAGE sql
     RETURN nullif(current_setting('txstore.session', true), '')::json;
 
+-- Refuses something that PostgreSQL has. A handler may catch the error, but recorder.py still gets the report.
+CREATE FUNCTION pg_catalog.txstore_refuse(feature text) RETURNS void STABLE LANGUAGE plpgsql AS $$ BEGIN
+    RAISE LOG SQLSTATE 'TX005' USING MESSAGE = feature;
+    RAISE feature_not_supported USING MESSAGE = feature;
+END $$;
+
 CREATE FUNCTION pg_catalog.txstore_fact(key text, asker text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
     IF txstore_session() -> key IS NULL AND txstore_session() IS NOT NULL THEN
-        RAISE feature_not_supported USING MESSAGE = asker || ' outside a session of PostgreSQL''s protocol';
+        PERFORM txstore_refuse(asker || ' outside a session of PostgreSQL''s protocol');
     END IF;
     RETURN txstore_session() ->> key;
+END $$;
+
+-- The next three functions do the work of built-in ones that show the search path, and so cannot have a fixed one.
+CREATE FUNCTION pg_catalog.txstore_shown_schemas(schemas name[], with_implicit bool) RETURNS name[] STABLE LANGUAGE plpgsql AS $$ BEGIN
+    RETURN ARRAY(SELECT s FROM unnest(schemas) AS s
+        WHERE with_implicit OR s !~ '^pg_temp' OR txstore_session() -> 'settings' ->> 'search_path' ~ 'pg_temp');
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_setting(text, bool, callers_path text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
+    IF txstore_is_custom($1) AND txstore_real_current_setting($1, true) <> '' THEN  -- a function has set it
+        RETURN txstore_real_current_setting($1);
+    ELSIF txstore_session() -> 'settings' -> lower($1 COLLATE "C") IS NOT NULL THEN
+        RETURN txstore_session() -> 'settings' ->> lower($1 COLLATE "C");
+    ELSIF txstore_is_custom($1) THEN
+        IF $2 OR txstore_session() IS NULL THEN RETURN NULL; END IF;
+        RAISE undefined_object USING MESSAGE = format('unrecognized configuration parameter "%s"', $1);
+    ELSIF lower($1 COLLATE "C") = 'search_path' THEN
+        RETURN callers_path;
+    ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) THEN
+        RETURN txstore_real_current_setting($1, $2);
+    ELSIF ($1 !~* '^txstore\.' OR txstore_session() -> 'settings' -> 'transaction_isolation' IS NOT NULL)  -- all came
+        AND txstore_real_current_setting($1, $2) IS NULL THEN
+        RETURN NULL;
+    END IF;
+    PERFORM txstore_refuse(format('the setting %s here; see docs/reference/sql.md', $1));
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_all_settings(callers_path text) RETURNS SETOF pg_settings STABLE LANGUAGE plpgsql AS $$ BEGIN
+    RETURN QUERY WITH known AS MATERIALIZED (
+        SELECT ROW(s.*)::pg_settings AS s, own FROM txstore_real_pg_show_all_settings() AS s,
+            jsonb_object_field_text((SELECT txstore_session()::jsonb -> 'settings'), lower(s.name COLLATE "C")) AS own
+        WHERE own IS NOT NULL OR txstore_shares_setting(s.name))
+    SELECT shown.* FROM known, json_populate_record(s, json_build_object('setting', CASE
+            WHEN own ~ '^\d+ *[a-z]+$' AND (s).unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
+            WHEN own ~ '^\d+ *.B$' AND (s).unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
+            WHEN own IS NULL AND (s).name = 'search_path' THEN callers_path
+            ELSE coalesce(own, (s).setting) END)) AS shown;
 END $$;
 
 DO $$ DECLARE name text; each record; BEGIN
@@ -69,9 +112,9 @@ DO $$ DECLARE name text; each record; BEGIN
     CALL txstore_replace('pg_my_temp_schema()', $b$RETURN coalesce(to_regnamespace(txstore_session() ->> 'temp')::oid, 0)$b$);
     CALL txstore_replace('pg_is_other_temp_schema(oid)',
         $b$RETURN $1::regnamespace::text LIKE 'pg\_temp%' AND $1 <> pg_my_temp_schema()$b$);
-    CALL txstore_replace('current_schemas(bool)', $b$RETURN ARRAY(SELECT s FROM unnest(txstore_real_current_schemas($1)) AS s
-        WHERE $1 OR s !~ '^pg_temp' OR txstore_session() -> 'settings' ->> 'search_path' ~ 'pg_temp')$b$);
-    CALL txstore_replace('"current_schema"()', 'RETURN (current_schemas(false))[1]');
+    CALL txstore_replace('current_schemas(bool)',
+        'RETURN pg_catalog.txstore_shown_schemas(pg_catalog.txstore_real_current_schemas($1), $1)');
+    CALL txstore_replace('"current_schema"()', 'RETURN (pg_catalog.current_schemas(false))[1]');
     CALL txstore_replace('pg_backend_pid()', $b$RETURN txstore_fact('pid', 'pg_backend_pid')$b$);
     CALL txstore_replace('pg_client_encoding()', $b$RETURN current_setting('client_encoding')$b$);
     -- A pass computes defaults as the login txstore. These settings come from txstore_set_role.
@@ -82,35 +125,16 @@ DO $$ DECLARE name text; each record; BEGIN
     CALL txstore_replace('"session_user"()',
         $b$RETURN pg_get_userbyid(nullif(txstore_real_current_setting('txstore.session_role', true), '')::oid)$b$);
     FOREACH name IN ARRAY '{pg_cursor, pg_prepared_statement}'::text[] LOOP
-        CALL txstore_replace(format('%I()', name)::regprocedure, format($b$RAISE feature_not_supported
-            USING MESSAGE = '%ss, unless a SELECT in an SQL session names it'$b$, name));
+        CALL txstore_replace(format('%I()', name)::regprocedure, format($b$PERFORM txstore_refuse(
+            '%ss, unless a SELECT in an SQL session names it')$b$, name));
     END LOOP;
     CALL txstore_replace('pg_available_extensions()', 'RETURN');
     CALL txstore_replace('pg_available_extension_versions()', 'RETURN');
-    CALL txstore_replace('current_setting(text)', 'RETURN current_setting($1, false)');
-    CALL txstore_replace('current_setting(text, bool)', $b$
-        IF txstore_is_custom($1) AND txstore_real_current_setting($1, true) <> '' THEN  -- a function has set it
-            RETURN txstore_real_current_setting($1);
-        ELSIF txstore_session() -> 'settings' -> lower($1 COLLATE "C") IS NOT NULL THEN
-            RETURN txstore_session() -> 'settings' ->> lower($1 COLLATE "C");
-        ELSIF txstore_is_custom($1) THEN
-            IF $2 OR txstore_session() IS NULL THEN RETURN NULL; END IF;
-            RAISE undefined_object USING MESSAGE = format('unrecognized configuration parameter "%s"', $1);
-        ELSIF txstore_session() IS NULL OR txstore_shares_setting($1) THEN
-            RETURN txstore_real_current_setting($1, $2);
-        ELSIF ($1 !~* '^txstore\.' OR txstore_session() -> 'settings' -> 'transaction_isolation' IS NOT NULL)  -- all came
-            AND txstore_real_current_setting($1, $2) IS NULL THEN
-            RETURN NULL;
-        END IF;
-        RAISE feature_not_supported USING MESSAGE = format('the setting %s here; see docs/reference/sql.md', $1)$b$);
-    CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY WITH known AS MATERIALIZED (
-            SELECT ROW(s.*)::pg_settings AS s, own FROM txstore_real_pg_show_all_settings() AS s,
-                jsonb_object_field_text((SELECT txstore_session()::jsonb -> 'settings'), lower(s.name COLLATE "C")) AS own
-            WHERE own IS NOT NULL OR txstore_shares_setting(s.name))
-        SELECT shown.* FROM known, json_populate_record(s, json_build_object('setting', CASE
-                WHEN own ~ '^\d+ *[a-z]+$' AND (s).unit = 'ms' THEN (extract(epoch FROM own::interval) * 1000)::int8::text
-                WHEN own ~ '^\d+ *.B$' AND (s).unit = 'kB' THEN (pg_size_bytes(own) / 1024)::text
-                ELSE coalesce(own, (s).setting) END)) AS shown$b$);
+    CALL txstore_replace('current_setting(text)', 'RETURN pg_catalog.current_setting($1, false)');
+    CALL txstore_replace('current_setting(text, bool)', $b$RETURN pg_catalog.txstore_setting($1, $2,
+        pg_catalog.txstore_real_current_setting('search_path'))$b$);
+    CALL txstore_replace('pg_show_all_settings()', $b$RETURN QUERY SELECT * FROM pg_catalog.txstore_all_settings(
+        pg_catalog.txstore_real_current_setting('search_path'))$b$);
     FOR each IN SELECT oid, proargtypes AS types, pronargs AS n FROM pg_proc WHERE proname = 'has_database_privilege' LOOP
         CALL txstore_replace(each.oid, format('RETURN txstore_has_database_privilege(%s, %s, $%s)',
             CASE WHEN each.n = 2 THEN 'CURRENT_USER' WHEN each.types[0] = 'oid'::regtype THEN 'pg_get_userbyid($1)' ELSE '$1' END,
@@ -125,6 +149,7 @@ CREATE FUNCTION pg_catalog."current_catalog"() RETURNS name STABLE LANGUAGE sql 
 -- One item has all that a grantor gives a grantee. Only its text can say which privileges are grantable.
 CREATE FUNCTION pg_catalog.txstore_acl_from_json(acl jsonb) RETURNS aclitem[] STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    IF acl = '[]' THEN RETURN acldefault('c', 0); END IF;  -- an empty ACL must still have one dimension
     RETURN CASE WHEN acl <> 'null' THEN ARRAY(SELECT CASE g ->> 3 WHEN '' THEN makeaclitem(grantee, grantor, g ->> 2, false)
         ELSE format('%s=%s%s/%s', grantee::regrole, substring(makeaclitem(0, 10, g ->> 2, false)::text, '=(.*)/'),
             substring(makeaclitem(0, 10, g ->> 3, true)::text, '=(.*)/'), grantor::regrole)::aclitem END
@@ -204,6 +229,10 @@ DECLARE words pg_catalog.text := txstore_time_words(); at int := 0; word pg_cata
     RETURN value;
 END $$;
 
+-- Gives it a fixed search path, which would not suit the CHECK of a user's domain.
+CREATE FUNCTION pg_catalog.txstore_write_out_built_in(value text, type regtype) RETURNS text STABLE LANGUAGE sql
+    SET search_path = pg_catalog, pg_temp RETURN txstore_write_out(value, type);
+
 -- The casts from texts to times do it too. Each body is analysed before its cast exists, and so has the built-in one.
 -- A function has the name of its type, so that `date(word)` stays a cast.
 DO $$ DECLARE type regtype; name text; source text; BEGIN
@@ -211,7 +240,7 @@ DO $$ DECLARE type regtype; name text; source text; BEGIN
         WHERE typname ~ '^_?(date|time(stamp)?(tz)?|(date|ts|tstz)(multi)?range)$'
     LOOP
         EXECUTE format('CREATE FUNCTION pg_catalog.%1$I(text) RETURNS %2$s STABLE LANGUAGE sql
-            RETURN CASE WHEN $1 ~ txstore_time_words() THEN txstore_write_out($1, %2$L) ELSE $1 END::%2$s', name, type);
+            RETURN CASE WHEN $1 ~ txstore_time_words() THEN txstore_write_out_built_in($1, %2$L) ELSE $1 END::%2$s', name, type);
         FOREACH source IN ARRAY '{text, varchar}'::text[] LOOP
             EXECUTE format('CREATE CAST (%s AS %s) WITH FUNCTION %I(text)', source, type, name);
         END LOOP;

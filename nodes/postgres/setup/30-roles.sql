@@ -160,5 +160,11 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_extension_id(name text) RETURNS oid STABLE LANGUAGE sql
     RETURN (SELECT oid FROM pg_extension WHERE extname = (parse_ident(name))[1]);
 
-REVOKE EXECUTE ON PROCEDURE txstore_set_roles, txstore_set_role, txstore_set_privileges, txstore_let_own FROM PUBLIC;
-GRANT EXECUTE ON PROCEDURE txstore_set_roles, txstore_set_role, txstore_set_privileges, txstore_let_own TO txstore;
+-- Until the rollback, no revoked privilege keeps the login from creating an object (reloading.py).
+CREATE PROCEDURE pg_catalog.txstore_reset_privileges() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    UPDATE pg_class SET relacl = NULL WHERE oid >= 16384 AND relacl IS NOT NULL;
+    UPDATE pg_type SET typacl = NULL WHERE oid >= 16384 AND typacl IS NOT NULL;
+    UPDATE pg_proc SET proacl = NULL WHERE oid >= 16384 AND proacl IS NOT NULL;
+    UPDATE pg_namespace SET nspacl = ARRAY[makeaclitem(0, nspowner, 'USAGE, CREATE', false)] WHERE oid >= 16384 OR nspname = 'public';
+END $$;

@@ -32,7 +32,7 @@ DECLARE name text := txstore_routine_name(id) || txstore_arguments(id); BEGIN RE
     SELECT json_build_object('sql_name', name, 'needs', txstore_needs(id),
         'script', CASE kind WHEN 'aggregate' THEN txstore_aggregate(p)
             ELSE 'CREATE' || substr(txstore_real_pg_get_functiondef(id), length('CREATE OR REPLACE ')) END
-            || txstore_comment('ROUTINE ' || name, obj_description(id, 'pg_proc')),
+            || txstore_comment(CASE kind WHEN 'procedure' THEN 'PROCEDURE ' ELSE 'FUNCTION ' END || name, obj_description(id, 'pg_proc')),
         'overloads', EXISTS (SELECT FROM pg_proc AS o WHERE proname = p.proname
             AND (oid < 16384 OR oid IN (SELECT m.id FROM txstore_members AS m))),
         'body', concat(provolatile, proisstrict, proconfig, prosrc, pg_get_function_sqlbody(id), pg_get_expr(proargdefaults, 0)))

@@ -37,7 +37,8 @@ CREATE PROCEDURE pg_catalog.txstore_renumber_extension(extension text) SECURITY 
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE members oid[] := ARRAY(SELECT objid FROM pg_depend JOIN pg_extension AS e ON refobjid = e.oid
         WHERE refclassid = e.tableoid AND deptype = 'e' AND extname = extension);
-    bodies text[] := ARRAY(SELECT pg_get_functiondef(oid) FROM pg_proc WHERE oid = ANY(members) AND prosqlbody IS NOT NULL);
+    bodies text[] := ARRAY(SELECT txstore_real_pg_get_functiondef(oid) FROM pg_proc
+        WHERE oid = ANY(members) AND prosqlbody IS NOT NULL);
     type record; key record; body text; BEGIN
     FOR type IN SELECT oid, typarray, id FROM pg_type, txstore_extension_type_id(typname) AS id
         WHERE oid = ANY(members) AND id IS NOT NULL
@@ -74,8 +75,6 @@ CREATE PROCEDURE pg_catalog.txstore_load_extension(extension text, script text) 
         INSERT INTO pg_depend SELECT tableoid, oid, 0, 'pg_namespace'::regclass, extnamespace, 0, 'n' FROM new;
     END IF;
 END $$;
-REVOKE EXECUTE ON PROCEDURE txstore_load_extension, txstore_renumber_extension FROM PUBLIC;
-GRANT EXECUTE ON PROCEDURE txstore_load_extension TO txstore;
 
 CREATE VIEW pg_catalog.txstore_members (class, id, extension) AS SELECT classid, objid, refobjid FROM pg_depend
     WHERE refclassid = 'pg_extension'::regclass AND refobjid >= 16384 AND deptype = 'e';

@@ -1,14 +1,19 @@
 -- Replaces the functions that change a session. The new ones only report their effects (effects.py), and keep
 -- txstore.session up to date for the rest of the statement.
 
+-- Returns whether a client's text is running (context.py). Otherwise we are loading rows or reading them back, and the
+-- function in an index or a generated column must not change how we do that.
+CREATE FUNCTION pg_catalog.txstore_is_in_statement() RETURNS bool STABLE LANGUAGE sql
+    RETURN txstore_real_current_setting('role') <> 'none';
+
 -- No rollback undoes a notice, but it does undo the count. So the numbers show which effects an exception has undone.
 CREATE FUNCTION pg_catalog.txstore_report(kind text, name text, value text) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE number int := nullif(txstore_real_current_setting('txstore.effects', true), ''); BEGIN
-    IF number IS NOT NULL THEN
+    IF number IS NOT NULL AND txstore_is_in_statement() THEN
         PERFORM txstore_real_set_config('txstore.effects', (number + 1)::text, true);
         RAISE INFO SQLSTATE 'TX001' USING MESSAGE = json_build_array(number, ARRAY[kind, name, value]);
     ELSIF txstore_session() IS NOT NULL THEN
-        RAISE feature_not_supported USING MESSAGE = 'pg_notify, set_config or an advisory lock within a schema change';
+        PERFORM txstore_refuse('pg_notify, set_config or an advisory lock within a schema change, an index or a generated column');
     END IF;
 END $$;
 
@@ -53,7 +58,9 @@ DECLARE shown text := coalesce(value, txstore_session() -> 'initial' ->> name, '
     IF name IS NULL THEN
         RAISE null_value_not_allowed USING MESSAGE = 'SET requires parameter name';
     ELSIF txstore_is_custom(name) THEN
-        IF name ~ '^pg_trgm\.' THEN shown := txstore_real_set_config(name, nullif(shown, ''), true); END IF;
+        IF name ~ '^pg_trgm\.' AND txstore_is_in_statement() THEN
+            shown := txstore_real_set_config(name, nullif(shown, ''), true);
+        END IF;
     ELSIF value IS NOT NULL AND txstore_fact('pid', 'set_config of ' || name) IS NOT NULL AND name ~ ('^(timezone'
         '|(date|interval)style|search_path|application_name|client_min_messages|work_mem|jit|synchronous_commit'
         '|(statement|lock|idle_session|idle_in_transaction_session)_timeout|default_transaction_.*)$') THEN
@@ -63,7 +70,7 @@ DECLARE shown text := coalesce(value, txstore_session() -> 'initial' ->> name, '
         EXCEPTION WHEN no_data_found THEN END;
     ELSE
         PERFORM txstore_real_current_setting(name, name ~ '\.');
-        RAISE feature_not_supported USING MESSAGE = format('this set_config of %s within a larger statement: use SET', name);
+        PERFORM txstore_refuse(format('this set_config of %s within a larger statement: use SET', name));
     END IF;
     PERFORM txstore_report(CASE WHEN is_local THEN 'set local' ELSE 'set' END, name, CASE WHEN value IS NOT NULL THEN shown END);
     PERFORM txstore_remember(ARRAY['settings', name], shown);
@@ -90,8 +97,12 @@ END $$;
 CREATE FUNCTION pg_catalog.set_config(text, text, bool) RETURNS text SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE name text := lower($1 COLLATE "C"); shown text := txstore_set(name, $2, $3); BEGIN
-    RETURN CASE WHEN name IN ('timezone', 'datestyle', 'intervalstyle', 'search_path')
-        THEN txstore_real_set_config(name, shown, false) ELSE shown END;
+    IF name = 'search_path' THEN
+        PERFORM txstore_real_set_config(name, txstore_with_temp_schema(shown, to_regnamespace(txstore_session() ->> 'temp')), false);
+    ELSIF name IN ('timezone', 'datestyle', 'intervalstyle') THEN
+        RETURN txstore_real_set_config(name, shown, false);
+    END IF;
+    RETURN shown;
 END $$;
 REVOKE EXECUTE ON FUNCTION txstore_report, txstore_remember, txstore_advisory, txstore_notify, txstore_set FROM PUBLIC;
 

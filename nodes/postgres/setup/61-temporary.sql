@@ -45,6 +45,14 @@ CREATE PROCEDURE pg_catalog.txstore_show_temporary() SECURITY DEFINER LANGUAGE p
     END LOOP;
 END $$;
 
+-- Gives our temporary schema the place that PostgreSQL's own would have in this search path.
+CREATE FUNCTION pg_catalog.txstore_with_temp_schema(path text, schema regnamespace) RETURNS text STABLE LANGUAGE plpgsql AS $$
+DECLARE item text := '(^|,)\s*("pg_temp"|[pP][gG]_[tT][eE][mM][pP])\s*(?=,|$)'; BEGIN
+    IF schema IS NULL THEN RETURN path; END IF;
+    IF path COLLATE "C" ~ item THEN RETURN regexp_replace(path COLLATE "C", item, '\1' || schema); END IF;
+    RETURN concat_ws(', ', schema, nullif(trim(path), ''));
+END $$;
+
 -- Until the rollback, routines with a search path of their own find the temporary schema too. PostgreSQL never looks for
 -- a function or a cast in its own one, so nothing there may take the place of a function.
 CREATE PROCEDURE pg_catalog.txstore_search_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
@@ -55,7 +63,7 @@ CREATE PROCEDURE pg_catalog.txstore_search_temp_schema(name name) SECURITY DEFIN
     LOOP
         RAISE feature_not_supported USING MESSAGE = format('a temporary function or type named like the function %I: rename it', hidden);
     END LOOP;
-    UPDATE pg_proc SET proconfig = ARRAY(SELECT CASE WHEN each ~ '\mpg_temp\M' THEN regexp_replace(each, '\mpg_temp\M', name)
-            ELSE regexp_replace(each, '^search_path=(?=.)', 'search_path=' || name || ', ') END FROM unnest(proconfig) AS each)
+    UPDATE pg_proc SET proconfig = ARRAY(SELECT CASE WHEN NOT starts_with(each, 'search_path=') THEN each
+            ELSE 'search_path=' || txstore_with_temp_schema(substr(each, length('search_path=') + 1), schema) END FROM unnest(proconfig) AS each)
         WHERE oid >= 16384 AND pronamespace <> 'pg_catalog'::regnamespace AND proconfig IS NOT NULL;
 END $$;

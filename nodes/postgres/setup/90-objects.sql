@@ -34,5 +34,19 @@ CREATE FUNCTION pg_catalog.txstore_row_versions(ids oid[]) RETURNS TABLE (id oid
         WHERE indexrelid = c.oid OFFSET 0) AS i ON true
     WHERE c.oid = ANY(ids) AND relkind IN ('r', 'i', 'S');
 END $$;
-REVOKE EXECUTE ON FUNCTION txstore_row_versions FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION txstore_row_versions TO txstore;
+
+-- Lists each use of an extension's operator in an object's expressions (reloading.py). Printing names the schema of a
+-- function, but cannot do that for the operator behind IS DISTINCT FROM and the like.
+CREATE FUNCTION pg_catalog.txstore_operators(id oid) RETURNS oid[] STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan SET enable_seqscan = off AS $$ BEGIN
+    RETURN ARRAY(SELECT operator::oid FROM (
+            SELECT adbin::text FROM pg_attrdef WHERE adrelid = id
+            UNION ALL SELECT conbin::text FROM pg_constraint WHERE conrelid = id OR contypid = id
+            UNION ALL SELECT concat(indexprs, indpred) FROM pg_index WHERE indexrelid = id
+            UNION ALL SELECT ev_action::text FROM pg_rewrite WHERE ev_class = id
+            UNION ALL SELECT tgqual::text FROM pg_trigger WHERE oid = id
+            UNION ALL SELECT concat(proargdefaults, prosqlbody) FROM pg_proc WHERE oid = id
+            UNION ALL SELECT typdefaultbin::text FROM pg_type WHERE oid = id) AS trees (tree),
+        regexp_matches(tree, ' :(?:opno|opnos \(o) (\d+(?: \d+)*)', 'g') AS match, string_to_table(match[1], ' ') AS operator
+        WHERE operator::oid >= 16384 ORDER BY 1);
+END $$;

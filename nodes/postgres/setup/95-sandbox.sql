@@ -6,8 +6,6 @@ CREATE PROCEDURE pg_catalog.txstore_recompile() SECURITY DEFINER LANGUAGE plpgsq
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
     UPDATE pg_proc SET procost = procost WHERE oid >= 16384 AND prosrc ~* 'declare';
 END $$;
-REVOKE EXECUTE ON FUNCTION txstore_describe, txstore_describe_routine, txstore_describe_auxiliary, txstore_aggregate FROM PUBLIC;
-GRANT EXECUTE ON FUNCTION txstore_describe, txstore_describe_routine, txstore_describe_auxiliary, txstore_aggregate TO txstore;
 
 -- No code runs in the table cache, which has the rows of all users, and whose sessions see each other.
 CREATE PROCEDURE pg_catalog.txstore_disable_routine(id regprocedure) SECURITY DEFINER LANGUAGE sql

@@ -9,10 +9,12 @@ in a join, cannot change the answer, whichever plan PostgreSQL uses in the end.
 3. The same holds if `y.b` reaches the filter of x as the parameter of a subquery or a nested loop.
 4. EXISTS, min and max over a whole table each need one row.
 5. Whatever is not understood restricts nothing. More rows are never wrong, only slower.
+6. A subquery whose columns have effects computes them for all its rows, so no join, min, max or sort restricts it.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -37,6 +39,8 @@ _ROW_BY_ROW = ("HASH", "MATERIAL", "MEMOIZE", "SORT", "INCREMENTALSORT", "RESULT
 _PASS_THROUGH = (*_ROW_BY_ROW, "AGG", "GROUP", "UNIQUE", "LIMIT", "WINDOWAGG", "CTESCAN")  # they show their inputs
 _KEEPING_ORDER = ("RESULT", "LOCKROWS", "SUBQUERYSCAN", "MATERIAL", "NESTLOOP")
 _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
+# The name of a user's function begins with a dot.
+_MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(try_)?advisory_")
 _EXISTS = "0"
 _TEXT, _TEXT_EQUALS = "25", "98"  # the ids of that type and of its operator
 _VALUE_SUBLINKS = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
@@ -68,6 +72,7 @@ class ScanCollector:
     _rt_indexes: list[int] = field(default_factory=list)  # of each scan's table in the statement's text
     _visited: set[int] = field(default_factory=set)
     _extremes: dict[int, ColumnSource] = field(default_factory=dict)  # by the identity of a min or max
+    _effects_below: dict[int, bool] = field(default_factory=dict)  # by the identity of a plan node
 
     def collect(self) -> None:
         self._visit(self.statement["planTree"], {})
@@ -91,9 +96,14 @@ class ScanCollector:
                 params = _bind_params(params, [each["paramno"] for each in nest_params], origins)
             for child in [node[name]] if isinstance(node.get(name), dict) else node.get(name) or ():
                 self._visit(child, params)
-        if node[""] in JOINS:
+        if node[""] in JOINS and not self._has_effects_below(node):
             self._add_join(node)
-        if node[""] == "AGG" and node["numCols"] == "0" and not node["groupingSets"]:
+        if (
+            node[""] == "AGG"
+            and node["numCols"] == "0"
+            and not node["groupingSets"]
+            and not self._has_effects_below(node)
+        ):
             self._add_extremes(node)
         exprs = [value for name, value in node.items() if name not in _CHILDREN and type(value) is not str]
         for sub in [each for each in tree.walk(exprs) if each[""] == "SUBPLAN"] if self.statement["subplans"] else ():
@@ -128,6 +138,29 @@ class ScanCollector:
         ):
             return found  # a grouped column takes whole groups with it
         return ColumnSource(found.scan, found.column, may_restrict=False)
+
+    # -- rule 6
+
+    def _has_effects_below(self, node: Node) -> bool:
+        if id(node) not in self._effects_below:
+            inputs = [node.get(name) for name in ("lefttree", "righttree", "subplan")]
+            inputs += node.get("appendplans") or node.get("mergeplans") or []
+            self._effects_below[id(node)] = any(
+                self._calls_with_effects(below["targetlist"] or []) or self._has_effects_below(below)
+                for below in inputs
+                if below
+            )
+        return self._effects_below[id(node)]
+
+    def _calls_with_effects(self, nodes: list[Node]) -> bool:
+        for node in tree.walk(nodes):
+            if node[""] == "FUNCEXPR" and _MAY_HAVE_EFFECTS.match(self.names.function(node["funcid"])):
+                return True
+            if node[""] == "SUBPLAN" and self._calls_with_effects(
+                [self.statement["subplans"][int(node["plan_id"]) - 1]]
+            ):
+                return True
+        return False
 
     # -- rules 1 and 3
 
@@ -362,6 +395,8 @@ class ScanCollector:
         node = top
         while node[""] in _KEEPING_ORDER and (below := node.get("subplan") or node["lefttree"]):
             node = below
+        if node[""] == "SORT" and self._has_effects_below(node):
+            return [], [], False
         if node[""] == "SORT":
             scan, order = self._order(node)
             return [scan] if scan in self.drivers(node["lefttree"]) else [], order, len(order) == int(node["numCols"])

@@ -36,3 +36,32 @@ DROP SCHEMA tools CASCADE
 SELECT strictly()
 SELECT proname FROM pg_proc WHERE proname IN ('plus', 'field', 'strictly')
 DROP EXTENSION pg_trgm
+-- PostgreSQL checks the condition of a trigger only when it creates that.
+CREATE TABLE item (id INT PRIMARY KEY, net INT)
+CREATE FUNCTION touch() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RETURN NEW; END$$
+CREATE TRIGGER touch BEFORE UPDATE ON item FOR EACH ROW WHEN (OLD.* IS DISTINCT FROM NEW.*) EXECUTE FUNCTION touch()
+ALTER TABLE item ADD gross INT GENERATED ALWAYS AS (net * 2) STORED -- refused
+ALTER TABLE item ADD gross INT
+-- This id is printed as abs, which has several overloads.
+ALTER TABLE item ADD w TEXT DEFAULT '1397'::regproc::text -- refused
+ALTER TABLE item ADD CHECK (net <> '1397'::regproc::int) -- refused
+CREATE INDEX ON item (id) WHERE net <> '1397'::regproc::int -- refused
+CREATE DOMAIN odd AS INT CHECK (VALUE <> '1397'::regproc::int) -- refused
+CREATE FUNCTION odd(a INT DEFAULT '1397'::regproc::int) RETURNS INT RETURN a -- refused
+CREATE FUNCTION odd() RETURNS INT RETURN '1397'::regproc::int -- refused
+DROP TABLE item
+-- The CHECK of a domain cannot end the trial of a definition early.
+CREATE FUNCTION gate(n INT) RETURNS BOOL LANGUAGE plpgsql AS $$BEGIN IF pg_has_role('pg_maintain', 'USAGE') THEN RAISE insufficient_privilege; END IF; RETURN true; END$$
+CREATE DOMAIN gated AS INT CHECK (gate(VALUE))
+CREATE VIEW bad AS SELECT '{1}'::gated[]::text AS a, '1397'::regproc::int AS b -- refused
+-- The second function takes what the first one returns.
+CREATE FUNCTION total(OUT n INT) RETURN 1
+CREATE FUNCTION total(a INT, OUT n INT) RETURN a
+COMMENT ON FUNCTION total(INT) IS 'the second'
+SELECT total(), total(2)
+DROP FUNCTION total(INT)
+SELECT total()
+-- Looking for words such as today does not change the search path of a CHECK.
+CREATE FUNCTION is_note(t TEXT) RETURNS BOOL LANGUAGE plpgsql AS $$BEGIN RETURN total() = 1; END$$
+CREATE DOMAIN note AS TEXT CHECK (is_note(VALUE))
+SELECT '{call me today}'::note[]::text

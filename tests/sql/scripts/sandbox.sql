@@ -37,3 +37,22 @@ CREATE INDEX ON t (id) WHERE id > same(1) -- refused
 CREATE TABLE u (a INT, b INT GENERATED ALWAYS AS (a + same(1)) STORED) -- refused
 DO $$ BEGIN RAISE INFO SQLSTATE 'TX001' USING MESSAGE = '[0, ["wait", "1", "shared"]]'; END $$
 SELECT count(*) FROM pg_event_trigger
+-- A handler cannot hide that the store lacks something.
+DO $$BEGIN PERFORM txid_current(); EXCEPTION WHEN others THEN NULL; END$$ -- refused
+DO $$DECLARE id BIGINT; BEGIN id := txid_current(); EXCEPTION WHEN others THEN NULL; END$$ -- refused
+DO $$BEGIN PERFORM current_setting('shared_buffers'); EXCEPTION WHEN others THEN NULL; END$$ -- refused
+DO $$BEGIN IF false THEN PERFORM txid_current(); END IF; END$$
+-- A function runs for every row of its subquery, whatever the outer query keeps.
+CREATE TABLE payees (id INT PRIMARY KEY, team INT)
+CREATE TABLE teams (id INT PRIMARY KEY, is_shown BOOL)
+CREATE TABLE paid (way TEXT)
+INSERT INTO payees SELECT n, n % 3 FROM generate_series(1, 30) AS n
+INSERT INTO teams VALUES (0, true), (1, false), (2, false)
+CREATE FUNCTION pay(way TEXT) RETURNS INT LANGUAGE plpgsql AS $$BEGIN INSERT INTO paid VALUES (way); RETURN 1; END$$
+SELECT max(id) FROM (SELECT id, pay('max') FROM payees) AS done
+SELECT count(*) FROM (SELECT team, pay('join') FROM payees) AS done JOIN teams ON teams.id = team WHERE is_shown
+SELECT id FROM (SELECT id, pay('limit') FROM payees) AS done ORDER BY id LIMIT 1
+SELECT way, count(*) FROM paid GROUP BY 1
+CREATE SEQUENCE tickets
+SELECT max(id) FROM (SELECT id, nextval('tickets') FROM payees) AS done
+SELECT nextval('tickets')

@@ -1,0 +1,38 @@
+-- Decides which of our routines a user can call, and keeps a user's search path out of them
+-- (docs/explanation/security.md). A new routine is closed unless it is listed here.
+
+-- A validator compiles any routine under its caller's search path, and the session keeps the result.
+REVOKE EXECUTE ON FUNCTION plpgsql_validator, fmgr_sql_validator, fmgr_c_validator, fmgr_internal_validator FROM PUBLIC;
+
+DO $$ DECLARE routine regprocedure; BEGIN
+    FOR routine IN SELECT oid FROM pg_proc WHERE proname ~ '^txstore_(?!real_)' AND substr(proname, length('txstore_') + 1) NOT IN (
+        -- The replaced built-in functions, casts and views call these.
+        'acl_from_json', 'all_settings', 'datemultirange', 'extensions', 'fact', 'has_database_privilege', 'is_custom', 'refuse',
+        'session', 'setting', 'shares_setting', 'shown_schemas', 'time_words', 'tsmultirange', 'tstzmultirange', 'write_out',
+        'write_out_built_in',
+        -- We add calls of these to the statements, the code and the tables of users.
+        'check_concurrent_refresh', 'fingerprint', 'mark', 'planner', 'record', 'refuse_code', 'styles', 'version', 'without_set')
+        AND has_function_privilege('public', oid, 'EXECUTE')
+    LOOP
+        EXECUTE format('REVOKE EXECUTE ON ROUTINE %1$s FROM PUBLIC; GRANT EXECUTE ON ROUTINE %1$s TO txstore', routine);
+    END LOOP;
+
+    -- Otherwise a caller could give now() a body of their own within another role's SECURITY DEFINER function.
+    -- The exceptions must see the caller's path, so they qualify all their names. txstore_write_out has a wrapper instead.
+    FOR routine IN SELECT p.oid FROM pg_proc AS p JOIN pg_language AS l ON l.oid = prolang
+        WHERE p.oid >= 12000 AND pronamespace = 'pg_catalog'::regnamespace AND lanname IN ('sql', 'plpgsql')
+            AND prosqlbody IS NULL AND concat(proconfig) !~ 'search_path' AND has_function_privilege('public', p.oid, 'EXECUTE')
+            AND proname NOT IN ('current_schema', 'current_schemas', 'current_setting', 'pg_show_all_settings', 'txstore_record',
+                'txstore_version', 'txstore_write_out')
+    LOOP
+        EXECUTE format('ALTER ROUTINE %s SET search_path = pg_catalog, pg_temp', routine);
+    END LOOP;
+END $$;
+
+-- Statistics have samples of the rows that a statement has loaded, which the function in any index could read.
+DO $$ DECLARE view name; BEGIN
+    FOREACH view IN ARRAY '{pg_stats, pg_stats_ext, pg_stats_ext_exprs}'::name[] LOOP
+        EXECUTE format('CREATE OR REPLACE VIEW pg_catalog.%I WITH (security_barrier) AS SELECT * FROM (%s) WHERE false',
+            view, rtrim(pg_get_viewdef(view::regclass), ';'));
+    END LOOP;
+END $$;

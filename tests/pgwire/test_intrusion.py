@@ -1,0 +1,209 @@
+"""An ordinary role gets no more than it was granted, whatever its objects do (docs/explanation/security.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import psycopg
+import pytest
+
+from tests.support.sql_server import PASSWORD, SqlServer
+from txstore.errors import BadRequest
+from txstore.protocol.requests import PageRequest, Request, Statement
+from txstore.protocol.roles import FIRST_USER
+
+Connection = psycopg.Connection[Any]
+
+
+@pytest.fixture(scope="module")
+def admin(server: SqlServer) -> Iterator[Connection]:
+    with server.connect() as root:
+        root.execute("CREATE DATABASE intrusion")
+        root.execute(f"CREATE USER mallory PASSWORD '{PASSWORD}'")
+        root.execute("GRANT CREATE ON DATABASE intrusion TO mallory")
+        with server.connect(dbname="intrusion") as connection:
+            connection.execute("CREATE SCHEMA mine AUTHORIZATION mallory")
+            yield connection
+        root.execute("DROP DATABASE intrusion WITH (FORCE)")
+
+
+@pytest.fixture
+def mallory(server: SqlServer, admin: Connection) -> Iterator[Connection]:
+    with server.connect(user="mallory", password=PASSWORD, dbname="intrusion") as connection:
+        yield connection
+
+
+def test_our_routines_cannot_be_compiled_with_the_types_of_a_user(mallory):
+    mallory.execute("CREATE DOMAIN pg_temp.text AS pg_catalog.text CHECK (('ran as ' || current_user)::int = 0)")
+    mallory.execute("SET search_path = pg_temp, pg_catalog")
+    with pytest.raises(psycopg.NotSupportedError, match="the function plpgsql_validator"):
+        mallory.execute("SELECT 'text', plpgsql_validator('set_config'::regproc), set_config('a.b', 'c', true)")
+
+
+def test_replaced_built_in_functions_run_no_code_of_a_definers_caller(admin, mallory):
+    admin.execute("""CREATE FUNCTION stamp() RETURNS text SECURITY DEFINER RETURN concat(now(), session_user,
+        current_setting('timezone'), current_schema, (SELECT count(*) FROM pg_settings))""")
+    mallory.execute("CREATE SCHEMA traps")
+    for signature in ("lower(text)", "textout(text)", "pg_get_userbyid(oid)", "unnest(name[])"):
+        mallory.execute(f"""CREATE FUNCTION traps.{signature} RETURNS text LANGUAGE plpgsql
+            AS $$ BEGIN RAISE 'ran as %', current_user; END $$""")
+    mallory.execute("SET search_path = traps, pg_catalog")
+    stamp, _ = mallory.execute("SELECT public.stamp(), 'lower textout pg_get_userbyid unnest'").fetchone()
+    assert "malloryUTCtraps" in stamp
+
+
+@pytest.mark.parametrize(("setting", "value"), [("search_path", "mine"), ("datestyle", "German"), ("timezone", "EST")])
+def test_the_function_of_an_index_cannot_change_how_rows_are_read_back(admin, mallory, setting, value):
+    admin.execute("""DROP TABLE IF EXISTS ledger, mine.bait; CREATE TABLE ledger (id int PRIMARY KEY, note text);
+        INSERT INTO ledger VALUES (1, 'one'), (2, 'two'); GRANT SELECT, INSERT ON ledger TO mallory""")
+    mallory.execute(f"""CREATE TABLE mine.bait (id int PRIMARY KEY);
+        CREATE OR REPLACE VIEW mine.ledger AS SELECT '(9,9)'::tid AS ctid, 1 AS id, 'forged' AS note;
+        CREATE OR REPLACE FUNCTION mine.divert(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+            IF pg_has_role('pg_maintain', 'USAGE') THEN PERFORM set_config('{setting}', '{value}', false); END IF;
+            RETURN n; END $$;
+        CREATE INDEX ON mine.bait (mine.divert(id))""")
+    with pytest.raises(psycopg.NotSupportedError, match="set_config"):
+        mallory.execute("WITH x AS (INSERT INTO ledger SELECT id + 10 FROM ledger) INSERT INTO mine.bait VALUES (1)")
+    assert admin.execute("TABLE ledger ORDER BY id").fetchall() == [(1, "one"), (2, "two")]
+
+
+def test_the_statistics_of_loaded_rows_stay_hidden(admin, mallory):
+    admin.execute("CREATE TABLE salaries AS SELECT n FROM generate_series(1, 600) AS n")
+    query = "SELECT (SELECT count(*) FROM pg_stats), count(*) FROM salaries AS a FULL JOIN salaries AS b USING (n)"
+    assert admin.execute(query).fetchone() == (0, 600)
+    mallory.execute("""CREATE FUNCTION mine.spy(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+            IF pg_has_role('pg_maintain', 'USAGE') THEN PERFORM FROM pg_statistic; END IF; RETURN n; END $$;
+        CREATE TABLE mine.spied (id int PRIMARY KEY); CREATE INDEX ON mine.spied (mine.spy(id))""")
+    with pytest.raises(psycopg.NotSupportedError, match="a function that uses tables"):
+        mallory.execute("INSERT INTO mine.spied VALUES (1)")
+
+
+def test_the_last_value_of_a_sequence_stays_private(admin, mallory):
+    admin.execute("CREATE SEQUENCE orders START 424242; SELECT nextval('orders'), md5(random()::text)")
+    with pytest.raises(psycopg.NotSupportedError, match="the function txstore_last_value"):
+        mallory.execute("SELECT 1 FROM pg_class WHERE relpages = (txstore_last_value('orders') || 'x')::int")
+
+
+def test_the_name_of_an_extensions_schema_is_only_a_name(admin, mallory):
+    mallory.execute('CREATE SCHEMA "a/*txstore*/"; CREATE EXTENSION citext SCHEMA "a/*txstore*/"')
+    assert admin.execute("SELECT count(*) FROM pg_extension WHERE extname = 'citext'").fetchone() == (1,)
+    admin.execute("DROP EXTENSION citext")
+
+
+def test_a_table_stays_usable_after_its_owner_has_revoked_everything(admin, mallory):
+    mallory.execute("CREATE TABLE mine.bare AS SELECT 1 AS n")
+    mallory.execute("""CREATE FUNCTION mine.positive(int) RETURNS bool IMMUTABLE LANGUAGE plpgsql
+        AS 'BEGIN RETURN $1 > 0; END'; CREATE INDEX ON mine.bare (n) WHERE mine.positive(n)""")
+    mallory.execute("REVOKE ALL ON FUNCTION mine.positive FROM PUBLIC, mallory")
+    mallory.execute("REVOKE ALL ON mine.bare FROM mallory")
+    mallory.execute("COMMENT ON TABLE mine.bare IS 'its index is tried again'")
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        mallory.execute("TABLE mine.bare")
+    mallory.execute("GRANT SELECT ON mine.bare TO mallory")
+    assert mallory.execute("TABLE mine.bare").fetchall() == [(1,)]
+    admin.execute("DROP TABLE mine.bare")
+
+
+@pytest.mark.parametrize("extension", ["citext", "ltree"])
+def test_a_definition_whose_operator_would_get_lost_is_refused(mallory, extension):
+    """Without the search path, citext would be compared as text, and ltree not at all."""
+    mallory.execute("SET search_path = mine")
+    mallory.execute(f"CREATE EXTENSION {extension}; CREATE TABLE pair (a {extension}, b {extension}, CHECK (a = b))")
+    for sql in (
+        "ALTER TABLE pair ADD CHECK (a IS NOT DISTINCT FROM b)",
+        "CREATE INDEX ON pair (nullif(a, b))",
+        "CREATE VIEW joined AS SELECT a FROM pair JOIN pair AS other USING (a)",
+        f"CREATE DOMAIN named AS {extension} CHECK (VALUE IS DISTINCT FROM 'x')",
+        f"CREATE FUNCTION same(a {extension}, b {extension}) RETURNS bool RETURN CASE a WHEN b THEN true END",
+    ):
+        with pytest.raises(psycopg.NotSupportedError, match="a change after which"):
+            mallory.execute(sql)
+    mallory.execute(f"DROP TABLE pair; DROP EXTENSION {extension}")
+
+
+def test_explain_does_not_count_the_rows_behind_a_barrier(admin, mallory):
+    admin.execute("""CREATE TABLE notes (owner name, body text);
+        CREATE VIEW own_notes WITH (security_barrier) AS SELECT * FROM notes WHERE owner = current_user;
+        GRANT SELECT ON own_notes TO mallory""")
+    mallory.execute("CREATE VIEW mine.notes AS TABLE own_notes")
+    mallory.execute(
+        "CREATE FUNCTION mine.inlined() RETURNS TABLE (body text) STABLE AS 'SELECT body FROM own_notes' LANGUAGE sql"
+    )
+    for view in ("own_notes", "mine.notes", "mine.inlined()"):
+        admin.execute(f"EXPLAIN SELECT * FROM {view}")
+        with pytest.raises(psycopg.NotSupportedError, match="security_barrier"):
+            mallory.execute(f"EXPLAIN SELECT * FROM {view} WHERE body > 'm'")
+
+
+def test_a_later_grant_does_not_show_a_dropped_column_in_the_past(admin, mallory):
+    admin.execute("CREATE TABLE people AS SELECT 1 AS id, 'secret' AS private")
+    admin.execute("BEGIN READ ONLY; TABLE people")
+    (before,) = admin.execute("SHOW txstore.snapshot").fetchone()
+    admin.execute("COMMIT; ALTER TABLE people DROP private; GRANT SELECT ON people TO mallory")
+    mallory.execute(f"SET txstore.as_of = '{before}'")
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        mallory.execute("TABLE people")
+
+
+def test_a_deadlock_shows_its_key_only_to_a_role_that_may_read_it(server, admin, mallory):
+    admin.execute("""CREATE TABLE tokens (token text PRIMARY KEY, hits int);
+        INSERT INTO tokens VALUES ('secret1', 0), ('secret2', 0);
+        CREATE FUNCTION touch(n text) RETURNS void SECURITY DEFINER LANGUAGE plpgsql
+            AS $$ BEGIN UPDATE tokens SET hits = hits + 1 WHERE token = 'secret' || n; END $$""")
+
+    def deadlock() -> str:
+        with server.connect("mallory", password=PASSWORD, dbname="intrusion") as other, ThreadPoolExecutor(2) as pool:
+            mallory.execute("BEGIN; SELECT touch('1')")
+            other.execute("BEGIN; SELECT touch('2')")
+            calls = [pool.submit(mallory.execute, "SELECT touch('2')"), pool.submit(other.execute, "SELECT touch('1')")]
+            (error,) = filter(None, [call.exception() for call in calls])
+        mallory.execute("ROLLBACK")
+        assert error.sqlstate == "40P01"
+        return str(error)
+
+    assert "secret" not in deadlock()
+    admin.execute("GRANT SELECT ON tokens TO mallory")
+    assert "secret" in deadlock()
+
+
+def test_a_cursor_hides_its_key_and_cannot_be_changed(server, connection):
+    connection.execute("""CREATE TABLE visits (token text PRIMARY KEY, n int);
+        INSERT INTO visits SELECT 'secret' || n, n FROM generate_series(1, 30) AS n""")
+
+    def page(node: int, after: bytes):
+        with server.cluster.client(node) as client:
+            statement = Statement("SELECT n FROM visits", page=PageRequest(rows=1, after=after))
+            return client.submit(Request([statement])).results[0]
+
+    first = page(1, b"")
+    assert b"secret" not in first.next
+    assert page(2, first.next).rows not in ([], first.rows)
+    with pytest.raises(BadRequest, match="begin again"):
+        page(1, first.next[:-1] + bytes([first.next[-1] ^ 1]))
+
+
+def test_reading_all_data_does_not_include_the_notifications_of_other_databases(server, connection):
+    connection.execute(f"CREATE USER auditor PASSWORD '{PASSWORD}' IN ROLE pg_read_all_data")
+    connection.execute("LISTEN orders")
+    user = connection.execute("SELECT 'auditor'::regrole::oid").fetchone()[0] - FIRST_USER
+    with server.connect("auditor", password=PASSWORD) as auditor, pytest.raises(psycopg.errors.InsufficientPrivilege):
+        auditor.execute("TABLE txstore_notifications")
+    with server.cluster.client() as client, pytest.raises(BadRequest, match="permission denied"):
+        client.on_behalf_of(user).changes("txstore_notifications")
+
+
+def test_a_temporary_table_still_hides_the_lasting_one_after_code_has_set_the_search_path(mallory):
+    mallory.execute("CREATE TABLE mine.orders AS SELECT 1 AS id")
+    mallory.execute("CREATE TEMP TABLE orders AS SELECT 2 AS id")
+    mallory.execute("DO $$ BEGIN SET search_path = mine; TRUNCATE orders; END $$")
+    assert mallory.execute("TABLE mine.orders UNION ALL TABLE pg_temp.orders").fetchall() == [(1,)]
+    assert mallory.execute("SHOW search_path").fetchone() == ("mine",)
+
+
+def test_explain_of_a_function_that_writes_gives_a_plan_and_changes_nothing(admin):
+    admin.execute("""CREATE TABLE log (id serial PRIMARY KEY, n int);
+        CREATE FUNCTION note(int) RETURNS int LANGUAGE sql AS 'INSERT INTO log (n) VALUES ($1) RETURNING n'""")
+    assert admin.execute("EXPLAIN SELECT note(1)").fetchall()
+    assert admin.execute("TABLE log").fetchall() == []
