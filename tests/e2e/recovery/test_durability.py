@@ -21,7 +21,7 @@ from txstore.client import Cluster
 from txstore.protocol.requests import Reply
 
 MUTANTS = ("journal-without-fdatasync", "journal-without-waiting")
-SYNC_DELAY_US = 30_000
+SYNC_DELAY_US = 200_000  # on a busy machine, a reply that waits for nothing can take over 30 ms
 QUORUM = 2
 NOTE_BYTES = 10_000  # replies are encrypted, so only their sizes identify them: each is larger than all before it
 TABLE = "CREATE TABLE notes (id INT PRIMARY KEY, note TEXT NOT NULL)"
