@@ -175,7 +175,7 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     """Users can call every function that is not revoked. PostgreSQL lets only volatile ones write."""
     volatile = "SELECT proname FROM pg_proc WHERE proname LIKE 'txstore%' AND prokind = 'f' AND provolatile = 'v'"
     volatile += " AND has_function_privilege(oid, 'EXECUTE')"
-    assert store.execute(volatile).rows == [["txstore_diverted"]], "that is a trigger, which no statement can call"
+    assert store.execute(volatile).rows == []
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,8 @@ from nodes.sql.gather import rows
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import sort_key
 from nodes.sql.plan import GatherPlan, SortKey
-from nodes.sql.schema import BOOLEAN, BYTEA, CATALOG_TABLE, ColumnDef, TableDef
-from nodes.sql.values import doubles, types
+from nodes.sql.schema import CATALOG_TABLE, TableDef
+from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.requests import SPOOLED, Value
 
@@ -31,8 +31,8 @@ class PageCursor(msgspec.Struct, array_like=True):
     table: int
     order: list[SortKey]
     last: list[Any]
-    rows: Annotated[int, msgspec.Meta(ge=1)]
-    now_us: Annotated[int, msgspec.Meta(ge=0, le=1 << 57)]
+    rows: int
+    now_us: int
 
 
 class SpoolCursor(msgspec.Struct, array_like=True):
@@ -67,25 +67,11 @@ def check_divisible(plan: GatherPlan | None) -> None:
 
 
 def read_cursor(encoded: bytes, table: TableDef, order: list[SortKey]) -> PageCursor:
-    """Raises BadRequest unless the cursor fits the order."""
-    try:
-        cursor = msgspec.msgpack.decode(encoded, type=PageCursor)
-        pairs = zip([table.columns[each.column] for each in order], cursor.last, strict=True)
-        if (cursor.table, cursor.order) == (table.id, order) and all(_fits(*pair) for pair in pairs):
-            _sort_keys(table, order, cursor.last)
-            return cursor
-    except (ValueError, OverflowError, RecursionError):
-        pass
-    raise invalid_cursor()
-
-
-def _fits(column: ColumnDef, value: Value) -> bool:
-    if value is None:
-        return not column.not_null
-    if column.type in types.FLOATS:
-        return type(value) is float or value == doubles.NAN
-    is_integer = column.type in (*types.STORED_AS_INTEGERS, BOOLEAN)
-    return isinstance(value, int if is_integer else bytes if column.type == BYTEA else str)
+    """Takes an unsealed cursor (nodes/gateway/base/cursors.py). Raises BadRequest if it has another order."""
+    cursor = msgspec.msgpack.decode(encoded, type=PageCursor)
+    if (cursor.table, cursor.order) != (table.id, order):
+        raise invalid_cursor()
+    return cursor
 
 
 def invalid_cursor() -> BadRequest:

@@ -153,10 +153,10 @@ def test_a_cursor_of_another_query_or_a_forged_one_is_refused(client: Cluster, l
     sql = "SELECT id FROM orders WHERE id > $1 ORDER BY tag, id"
     cursor = client.page(sql, [0], page_rows=6).next
     head, _, tail = cursor.rpartition(".")
-    table, order, last, rows, now = msgspec.msgpack.decode(base64.urlsafe_b64decode(tail + "=="))
-    forged = [[table, order, each, rows, now] for each in ([], [1 << 40, 1], [b"", None], [b"", 1 << 63], [[], {}])]
-    forged += [[table + 1, order, last, rows, now], [table, order, last, 0, now], [table, order, last, rows, -1], 7]
-    tails = [base64.urlsafe_b64encode(msgspec.msgpack.encode(each)).decode().rstrip("=") for each in forged]
+    sealed = base64.urlsafe_b64decode(tail + "==")
+    forged = [sealed[:1], sealed[:-1], sealed + b"x", b"x" + sealed[1:], msgspec.msgpack.encode([2, [], [1], 6, 0])]
+    tails = [base64.urlsafe_b64encode(each).decode().rstrip("=") for each in forged]
+    tails.append(client.page("SELECT id FROM orders ORDER BY id", page_rows=6).next.rpartition(".")[2])
     for params, wrong in [([1], cursor), ([0], "x"), ([0], cursor[:-3]), *(([0], f"{head}.{each}") for each in tails)]:
         with pytest.raises(BadRequest) as refused:
             client.page(sql, params, wrong)
