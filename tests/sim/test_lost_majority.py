@@ -212,7 +212,7 @@ def _contents(engine: SqliteEngine) -> Any:
 
 def _sequences(engine: SqliteEngine) -> dict[TableDef, SequenceState]:
     found = [each for each in engine.tables() if each.kind == SEQUENCE]
-    return {each: sequences.from_row(each, row[2:]) for each in found for row in rewind.current_rows(engine, each)}
+    return {each: sequences.from_row(row[2:]) for each in found for row in rewind.current_rows(engine, each)}
 
 
 @pytest.fixture(autouse=True)
