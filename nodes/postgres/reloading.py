@@ -25,6 +25,8 @@ from nodes.sql.schema import DOMAIN, INDEX, ROUTINES, TABLE, TRIGGER, VIEW, quot
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 
 _TRIAL_SCHEMA = f"txstore_trial_{secrets.token_hex(8)}"  # no user can take this name
+# After ALTER DOMAIN … DROP CONSTRAINT, PostgreSQL fails in a savepoint unless a write has flushed its invalidations.
+_EMPTY_WRITE = "DELETE FROM pg_catalog.txstore_loaded WHERE false"
 
 
 class _Trial(NamedTuple):
@@ -131,7 +133,7 @@ def _has_same_operators(database: EmbeddedDatabase, id: str, trial: _Trial) -> b
     ]
     script = "; ".join(statements)
     try:
-        original, copy = database.connection.run(f"SAVEPOINT trial; {script}")
+        original, copy = database.connection.run(f"{_EMPTY_WRITE}; SAVEPOINT trial; {script}")
     except BadRequest as error:
         if error.info.sqlstate != "42501":
             raise

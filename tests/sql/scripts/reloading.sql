@@ -65,3 +65,4 @@ SELECT total()
 CREATE FUNCTION is_note(t TEXT) RETURNS BOOL LANGUAGE plpgsql AS $$BEGIN RETURN total() = 1; END$$
 CREATE DOMAIN note AS TEXT CHECK (is_note(VALUE))
 SELECT '{call me today}'::note[]::text
+ALTER DOMAIN note DROP CONSTRAINT note_check
