@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -10,6 +12,7 @@ from collections.abc import Iterator
 import psycopg
 import pytest
 
+from tests.e2e.containers import engine
 from tests.e2e.containers.stack import TABLE, TIMEOUT_WITH_BUILD_S, Stack, running_stack
 from tests.support.admin import AdminClient
 from tests.support.cluster import HOST, ROOT
@@ -43,6 +46,18 @@ def test_the_health_check_passes(stack, service):
 
 def test_the_nodes_run_compiled(stack):
     assert "n1 runs compiled code" in stack.compose("logs", "n1")
+
+
+def test_the_embedded_postgresql_is_confined(stack):
+    with stack.client("n1") as cluster:
+        assert eventually(lambda: cluster.status()["nodes"][0]["postgres"])["missing_confinement"] == ""
+
+
+def test_the_image_makes_the_secrets_for_a_machine_that_cannot(stack, tmp_path):
+    shutil.copy(ROOT / "docker/secrets.sh", tmp_path)
+    options = ["--rm", "--user", str(os.getuid()), "--volume", f"{tmp_path}:/docker"]
+    engine.run("podman", "run", *options, "txstore", "sh", "/docker/secrets.sh")
+    assert (tmp_path / "secrets/cluster-secret").exists()
 
 
 def test_the_psql_of_the_image_runs_the_tour(stack):
