@@ -56,3 +56,13 @@ def test_a_copy_that_changes_values_deletes_and_inserts_all_rows(store: StoreCli
     for sql in (ROWS, f"ALTER TABLE t {change}", "UPDATE t SET n = 0"):
         write(store, sql)
     assert len(replayed(store, start)) == len(replayed(store, start, limit=4)) == 4 * 6
+
+
+def test_rows_may_share_the_values_of_a_primary_key_that_their_transaction_has_dropped(store: StoreClient) -> None:
+    store.execute("CREATE TABLE t (id INT, host INET DEFAULT '::1', PRIMARY KEY (id, host))")
+    start = write(store, "INSERT INTO t VALUES (1), (2)")
+    with store.client.transaction() as txn:
+        txn.execute("ALTER TABLE t DROP CONSTRAINT t_pkey")
+        txn.execute("UPDATE t SET id = 9")
+    changes = store.client.changes("t", start).changes
+    assert sorted((change.before["id"], change.after["id"]) for change in changes) == [(1, 9), (2, 9)]

@@ -17,6 +17,10 @@ class FeedCopy:
         self._client, self._rows, self._key = client, rows, key
         self._position = client.changes(table).position
 
+    def drop_key(self) -> None:
+        """Call it if the table has lost its primary key, so that rows may now share those values."""
+        self._key = []
+
     def rows_at(self, ts: int, table: str, columns: dict[int, str]) -> list[list[Any]]:
         """Applies all changes, which end by `ts`. `columns` maps the positions of the columns that the table still
         has to their current names. Raises StoreError, or ValueError if a change does not fit the copy."""

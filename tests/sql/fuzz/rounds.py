@@ -235,6 +235,8 @@ class Round:
         names = {(each.number, each.type): each.name for each in new.columns}
         kept = {at: name for at, each in enumerate(old.columns) if (name := names.get((each.number, each.type)))}
         sql = f"SELECT {', '.join(kept.values())} FROM {new.name}"
+        if not any(index.is_primary for index in new.indexes):
+            self._copies[old.id].drop_key()
         with self._checking("a copy from the feed"):
             ours = QueryOutcome(rows=self._copies[old.id].rows_at(self._now(), new.name, kept))
             self._compare_outcomes(
