@@ -1,9 +1,10 @@
 """Takes values from sequences. Each sequence is one row, which a transaction of its own advances.
 
 So, as in PostgreSQL, no transaction waits for another one's values, and values that are not used leave gaps. A node
-takes exactly as many values as its statements need, so they rise in the order of the statements. With CACHE it takes
-more, and keeps them. It asks the row's leader first (nodes/core/txn/participant/sequences.py), and runs the
-transaction itself only if that one declines, for example because it would have to wait for a lock.
+takes exactly as many values as its statements need, so they rise in the order of the statements. It ignores CACHE,
+because setval could not reach the values that another node keeps. It asks the row's leader first, which reserves values
+in advance (nodes/core/txn/participant/sequences.py). It runs the transaction itself only if that one declines, for
+example because it would have to wait for a lock.
 
 *Invariant*: a sequence's transaction inherits the priority of the oldest transaction that needs its values. Otherwise
 it could wait behind a schema change which waits for that transaction, and no wound would end that cycle.
@@ -32,7 +33,7 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, by_k
 from nodes.sql.gather.rows import unpack
 from nodes.sql.plan import GatherStatement
 from nodes.sql.schema import SequenceState, TableDef
-from nodes.sql.sequences import SequenceUpdate, after, arbitrary_value, definition_of
+from nodes.sql.sequences import SequenceUpdate, after, arbitrary_value
 from txstore.errors import StoreError, Unavailable
 
 _Waiters = list[tuple[int, int, Future[SequenceState | None]]]  # the count, deadline and result of each statement
@@ -46,7 +47,6 @@ class SequenceAllocator:
         self._rpc = rpc
         self._host, self._attempts, self._deadlines = host, attempts, deadlines
         self._waiting: dict[tuple[int, int, int], _Waiters] = {}  # by id, version and lock timeout
-        self._cached: dict[int, tuple[int, SequenceState, int]] = {}  # maps an id to its version, state and values left
         self._inherited: list[tuple[Collection[int], bytes]] = []
         self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
 
@@ -76,10 +76,6 @@ class SequenceAllocator:
 
     async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
         """Takes `count` consecutive values, and returns the state before them. Raises StalePlan or a StoreError."""
-        version, state, left = self._cached.get(sequence.id, (0, SequenceState(0, False), 0))
-        if version == sequence.version and 0 < count <= left:
-            self._cached[sequence.id] = version, after(sequence, state, count), left - count
-            return state
         shard = sequences.shard_of(sequence, self._host.shards)
         taken: Future[Any] = self._deadlines.until(deadline, f"value of {sequence.name}", shard)
         taken.cancellers.append(lambda: None)
@@ -97,30 +93,25 @@ class SequenceAllocator:
         self, sequence: TableDef, state: SequenceState, seen: SequenceState | None, deadline: int, lock_timeout_ms: int
     ) -> None:
         """A statement that has `seen` the state and moves it ahead does not undo what others took since then."""
-        self._cached.pop(sequence.id, None)
         is_ahead = seen is not None and sequences.is_ahead(sequence, state, seen)
         update = sequences.update_to_set(sequence, state, is_ahead)
         if await self._commit(sequence, update, deadline, lock_timeout_ms) is None:
             raise StalePlan(0)
 
     def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
-        key, definition = (sequence.id, sequence.version, lock_timeout_ms), definition_of(sequence)
+        key = sequence.id, sequence.version, lock_timeout_ms
         waiters, self._waiting[key] = self._waiting[key], []
         if not waiters:
             del self._waiting[key]
             return
         needed = sum(count for count, _, _ in waiters)
-        taken = max(needed, definition.cache) if needed else 0
         deadline = max(deadline for _, deadline, _ in waiters)
         Task(
-            self._advance(sequence, taken, deadline, lock_timeout_ms),
-            partial(self._on_taken, sequence, lock_timeout_ms, waiters, taken),
+            self._advance(sequence, needed, deadline, lock_timeout_ms),
+            partial(self._on_taken, sequence, lock_timeout_ms, waiters),
         )
 
-    def _on_taken(self, sequence: TableDef, lock_timeout_ms: int, waiters: _Waiters, taken: int, state: Any) -> None:
-        needed = sum(count for count, _, _ in waiters)
-        if isinstance(state, SequenceState) and taken > needed:
-            self._cached[sequence.id] = sequence.version, after(sequence, state, needed), taken - needed
+    def _on_taken(self, sequence: TableDef, lock_timeout_ms: int, waiters: _Waiters, state: Any) -> None:
         for count, _, future in waiters:
             if isinstance(state, SequenceState):
                 future.resolve(state)

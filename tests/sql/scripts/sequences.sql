@@ -44,7 +44,7 @@ SELECT nextval('s')
 SELECT nextval('s') -- fails
 ALTER SEQUENCE s AS int -- fails
 ALTER SEQUENCE s RESTART CACHE 5
-SELECT nextval('s')::int FROM generate_series(1, 3)
+SELECT nextval('s')::int FROM generate_series(1, 5)
 SELECT last_value FROM s
 CREATE TABLE u (a int CHECK (a < nextval('s'))) -- refused
 CREATE DOMAIN d AS int CHECK (VALUE < nextval('s')) -- refused
