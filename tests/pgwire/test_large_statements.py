@@ -186,8 +186,7 @@ def test_a_large_locking_cursor_notices_a_change_of_its_last_row(both):
         ours.execute("UPDATE purchase SET total = 0 WHERE id = %s", cursor.fetchone()[:1])
         assert cursor.fetchone()[0] == 2
         ours.execute("UPDATE purchase SET total = 0 WHERE id = 400")
-        with pytest.raises(psycopg.NotSupportedError, match="remaining rows have changed"):
-            cursor.fetchone()
+        assert [id for id, _ in cursor] == list(range(3, 400))
 
 
 @pytest.mark.parametrize(

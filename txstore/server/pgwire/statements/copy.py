@@ -43,7 +43,8 @@ _COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(p
     format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
     (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
     (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
-        AND tgenabled IN ('O', 'A') AND NOT tgisinternal)
+        AND tgenabled IN ('O', 'A') AND NOT tgisinternal),
+    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68)
 FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
 
@@ -58,6 +59,7 @@ class CopyColumn(NamedTuple):
     generated: str  # how it is generated, or ""
     relkind: str  # of its relation
     trigger: str | None  # one of its relation that may fire at the beginning or the end of an INSERT
+    instead_trigger: str | None  # one that fires INSTEAD OF an INSERT
 
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
@@ -87,7 +89,8 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
     if direction == "to stdout" and is_autocommit and not session.transactions.has_begun:
         session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
     targets = await _targets(session.transactions, table, names)
-    if targets and (kind := _NOT_TABLES.get(targets[0].relkind)):
+    fills_view = direction == "from stdin" and targets and targets[0].instead_trigger
+    if targets and not fills_view and (kind := _NOT_TABLES.get(targets[0].relkind)):
         if direction == "from stdin":
             raise sql_error("42809", f'cannot copy to {kind} "{table}"')
         raise sql_error("42809", f'cannot copy from {kind} "{table}"', "Try the COPY (SELECT ...) TO variant.")
@@ -219,18 +222,26 @@ async def _insert_at_once(
     transactions, where = session.transactions, f"COPY {table}"
     waiting, total, staged = list[str](), 0, 0
     with ExitStack() as reservations:
-        async for batch, _ in batches:
-            waiting.append(_encoded(batch))
-            total += (size := size_of(batch))
-            reservations.enter_context(session.user.reserving(size))
-            if total > MAX_UNSTAGED_BYTES:
-                staged = await _stage(transactions, waiting, staged)
-                reservations.close()
+        fault = None
+        try:
+            async for batch, _ in batches:
+                waiting.append(_encoded(batch))
+                total += (size := size_of(batch))
+                reservations.enter_context(session.user.reserving(size))
+                if total > MAX_UNSTAGED_BYTES:
+                    staged = await _stage(transactions, waiting, staged)
+                    reservations.close()
+        except StoreError as error:
+            if not error.info.sqlstate.startswith("22") or not total:
+                raise
+            fault = error  # the rows before it may have an earlier one
         query, params = _converted(targets), [f"[{','.join([each[1:-1] for each in waiting])}]"]
         if staged:
             query, params = _converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, "), []
         with session.settings.without_default_timeout() if total > BATCH_BYTES else nullcontext():
             count = await _insert(transactions, _parse(f"{head} {query}"), params, where)
+    if fault is not None:
+        raise fault
     if staged:
         await transactions.run(_parse(f"DROP TABLE {_STAGED}"), [], is_autocommit=False)
     return count
@@ -266,21 +277,20 @@ def _converted(targets: list[CopyColumn], batch: str = "$1::text", source: str =
     return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
 
 
-async def _check_widths(
-    transactions: TransactionManager, batch: list[Row], targets: list[CopyColumn], table: str, first_line: int
-) -> None:
-    """As in PostgreSQL, a value that is not of its type is reported first, if it comes before the wrong width."""
-    width = len(targets)
-    for at, row in enumerate(batch):
-        if len(row) != width and (width or row != [""]):
-            is_short = len(row) < width
-            query = _parse(f"SELECT count(c) FROM ({_converted(targets)}) AS c")
-            try:
-                await transactions.evaluate(query, [_encoded(batch[: at + is_short])])
-            except StoreError as error:
-                raise _with_context(error, f"COPY {table}, in rows {first_line} to {first_line + at}") from None
-            message = f'missing data for column "{targets[len(row)].name}"' if is_short else _EXTRA_DATA
-            raise _with_context(sql_error(MALFORMED, message), f"COPY {table}, row {first_line + at}")
+def _count_well_formed(batch: list[Row], width: int) -> int:
+    """Returns the number of rows before the first one with another width."""
+    return next((at for at, row in enumerate(batch) if len(row) != width and (width or row != [""])), len(batch))
+
+
+async def _width_error(transactions: TransactionManager, row: Row, targets: list[CopyColumn]) -> StoreError:
+    """As in PostgreSQL, a value that is not of its type is reported before a missing one."""
+    if len(row) > len(targets):
+        return sql_error(MALFORMED, _EXTRA_DATA)
+    try:
+        await transactions.evaluate(_parse(f"SELECT count(c) FROM ({_converted(targets)}) AS c"), [_encoded([row])])
+    except StoreError as error:
+        return error
+    return sql_error(MALFORMED, f'missing data for column "{targets[len(row)].name}"')
 
 
 def _with_context(error: StoreError, where: str) -> StoreError:
@@ -296,9 +306,15 @@ async def _checked_batches(
     count = 0
     async for batch in _batches(session, format):
         await session.user.check()
-        await _check_widths(session.transactions, batch, targets, table, count + 1)
-        yield batch, f"COPY {table}, in rows {count + 1} to {count + len(batch)}"
+        well_formed = _count_well_formed(batch, len(targets))
+        malformed = batch[well_formed:]
+        del batch[well_formed:]
+        if batch:  # these rows may have an earlier fault
+            yield batch, f"COPY {table}, in rows {count + 1} to {count + len(batch)}"
         count += len(batch)
+        if malformed:
+            error = await _width_error(session.transactions, malformed[0], targets)
+            raise _with_context(error, f"COPY {table}, row {count + 1}")
         batch.clear()  # the client may take long to send the next one
 
 

@@ -4,13 +4,15 @@ A cursor's position is 0 before its first row, and one more than the number of i
 keeps its first rows, and remembers where its later pages begin. Any other one can only go forward.
 """
 
+import re
 from collections import Counter
 from functools import partial
 from typing import NamedTuple
 
 from txstore.errors import NotSupported
-from txstore.protocol.classifier import READ
-from txstore.server.pgwire.commands import SqlCommand, TokenStream
+from txstore.protocol.classifier import READ, outer_tokens
+from txstore.protocol.lexer import tokenize
+from txstore.server.pgwire.commands import SqlCommand, TokenStream, split
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.portals import Portal, PreparedStatement
 from txstore.server.pgwire.session import SqlSession
@@ -19,6 +21,16 @@ from txstore.server.pgwire.wire.messages import Row
 
 ALL = 2**62
 MAX_HASHES = 250_000
+# These two match tokens with spaces between them.
+_WORD = r'(?:(?:"[^"]*")+|\w+)'
+_ONE_TABLE = re.compile(
+    rf"from (?P<table>{_WORD}(?: \. {_WORD})?)(?: (?:as )?(?P<alias>{_WORD}))?? (?P<clauses>(?:where|order|for) .*)",
+    re.S,
+)
+_OTHER_ROWS = re.compile(r'\b(select|table|limit|offset|fetch)\b|(\b(?!(where|and|or|not|in|any) )\w+|") \(')
+(_MAY_READ_ROWS,) = split(
+    "SELECT bool_and(relkind = 'r' AND has_table_privilege(oid, 'SELECT')) FROM pg_class WHERE oid = to_regclass($1)"
+)
 STEPS, RELATIVE, ABSOLUTE = "steps", "relative", "absolute"
 
 
@@ -67,13 +79,31 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
         raise sql_error("25P01", "DECLARE CURSOR can only be used in transaction blocks")
     if session.portals.get(name) is not None:
         raise sql_error("42P03", f'cursor "{name}" already exists')
-    query = query.with_casts(await session.user_types.casts(portal.statement.oids))
+    digested = await _with_digests(session, query) if query.locks_rows else None
+    query = (digested or query).with_casts(await session.user_types.casts(portal.statement.oids))
     statement = PreparedStatement(query, [], source=tokens.command.sql)
     cursor = Portal(statement, portal.params, is_holdable=is_holdable, is_autocommit=portal.is_autocommit)
     cursor.rows = await session.execute(cursor)
     cursor.rows.can_scroll = can_scroll
+    if digested is not None:
+        cursor.rows.hide_digests()
     await session.retain_portal(name, cursor)
     return ResultSet("DECLARE CURSOR")
+
+
+async def _with_digests(session: SqlSession, query: SqlCommand) -> SqlCommand | None:
+    """Adds a digest of the locked row, if nothing but a change of that row can take it out of the result."""
+    tokens = tokenize(query.sql)
+    words = [token.text for token in tokens]
+    start = next((at for at in outer_tokens(words) if words[at] == "from"), 0)
+    source = _ONE_TABLE.fullmatch(" ".join(words[start:]))
+    if words[0] != "select" or start < 2 or source is None or _OTHER_ROWS.search(source["clauses"]) or query.literals:
+        return None
+    if await session.transactions.evaluate(_MAY_READ_ROWS, [source["table"]]) != "t":
+        return None
+    digest = f", md5(record_send(ROW({source['alias'] or source['table']}.*))) "
+    (digested,) = split(query.sql[: tokens[start].start] + digest + query.sql[tokens[start].start :])
+    return digested._replace(start=query.start)
 
 
 async def close(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
@@ -103,7 +133,7 @@ async def fetch(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
 
 async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     """PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
-    has already run, so it runs again after a write, and must still return the rows that are left."""
+    has already run, so it runs again after a write, to find the changed rows. Without digests it can only refuse."""
     transactions, query, rows = session.transactions, cursor.statement.command, cursor.rows
     if (
         not (query.locks_rows and cursor.is_uncommitted)
@@ -112,10 +142,23 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     ):
         return
     current = await session.execute(Portal(cursor.statement, cursor.params))
-    if not await _contains(session, current, rows):
+    if rows.has_digests and (unchanged := await _digests_of(current)) is not None:
+        rows.skip_changed(unchanged)
+        rows.on_page()
+    elif not await _contains(session, current, rows):
         message = "a cursor with FOR UPDATE or FOR SHARE whose remaining rows have changed within its transaction"
         raise NotSupported(f"{message}: fetch the rows before you change them, or leave out that clause")
     cursor.write_count = transactions.write_count
+
+
+async def _digests_of(rows: ResultSet) -> set[int] | None:
+    """Returns their hashes, or None if they are too many."""
+    hashes: set[int] = set()
+    async for page in rows.unfetched():
+        hashes.update([hash(row[-1]) for row in page])
+        if len(hashes) > MAX_HASHES:
+            return None
+    return hashes
 
 
 async def _contains(session: SqlSession, whole: ResultSet, part: ResultSet) -> bool:

@@ -57,6 +57,8 @@ class ResultSet:
         self.columns: list[Column] | None = None if result is None else result.columns
         self.tag, self.is_counted = tag, is_counted
         self.can_scroll: bool | None = False  # None if DECLARE has said neither SCROLL nor NO SCROLL
+        self.has_digests = False  # each row ends with a digest of its table's row, which the client does not get
+        self._unchanged: set[int] | None = None  # the hashes of the digests whose rows it still delivers
         self._fetched, self._is_after_last = 0, False
         self.on_page: Callable[[], None] = lambda: None
         self.between_batches: Callable[[], None] = lambda: None
@@ -91,8 +93,19 @@ class ResultSet:
             cursor = page.next
             yield page.rows
 
+    def hide_digests(self) -> None:
+        self.has_digests = True
+        self.columns = (self.columns or [])[:-1]
+
+    def skip_changed(self, unchanged: set[int]) -> None:
+        self._unchanged = unchanged
+        self._set_rows(self._rows[self._at :])
+
     def _set_rows(self, rows: list[Row]) -> None:
+        if self._unchanged is not None:
+            rows = [row for row in rows if hash(row[-1]) in self._unchanged]
         self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
+        self.size += CELL_BYTES * len(self._unchanged or ())
 
     async def batches(self, max_rows: int = 0) -> AsyncIterator[list[Row]]:
         """Yields the next `max_rows` rows, or all."""
@@ -105,7 +118,7 @@ class ResultSet:
             batch = rows[self._at - held.start : self._at - held.start + min(left, BATCH_ROWS)]
             self._at, left = self._at + len(batch), left - len(batch)
             self._fetched += len(batch)
-            yield batch
+            yield [row[:-1] for row in batch] if self.has_digests else batch
             if left and not self.is_exhausted:
                 self.between_batches()
         if self.is_exhausted and not self.can_scroll:
