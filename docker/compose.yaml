@@ -122,7 +122,7 @@ services:
     <<: *front
     command: [python, -m, txstore.server.pgwire, --address, 0.0.0.0]
     secrets: [cluster-secret, django-secret-key, broker-url]
-    environment: {<<: *front-environment, TXSTORE_SQL_PORT: "5433"}
+    environment: {<<: *front-environment, TXSTORE_SQL_PORT: "5433", TXSTORE_SERVERS: "postgresql://sql:5433"}
     ports: ["127.0.0.1:${TXSTORE_SQL_PORT:-5433}:5433"]
     depends_on:
       prepare: {condition: service_completed_successfully}

@@ -34,6 +34,7 @@ class SqlServer:
         (self.port,) = free_ports(1)
         self.log = cluster.directory / "logs" / f"sql{self.port}"
         self._variables = {"TXSTORE_HOME": str(cluster.directory), "TXSTORE_SQL_PORT": str(self.port), **variables}
+        self._variables.setdefault("TXSTORE_SERVERS", f"postgresql://{HOST}:{self.port}")
 
     def __enter__(self) -> SqlServer:
         self.web.prepare()

@@ -62,6 +62,23 @@ def send(server: str, action: str, id: str = "") -> list[Connection]:
     return msgspec.json.decode(answer, type=list[Connection])
 
 
+def send_by_pid(action: str, pid: int) -> bool:
+    """Returns whether any server has such a connection. Raises the error of a server that may have it."""
+    if not (servers := sql_servers()):
+        raise Unavailable("no session was stopped, because TXSTORE_SERVERS names no SQL server: set it for this one")
+    failure = None
+    for server in servers:
+        try:
+            for connection in send(server, LIST):
+                if connection.pid == pid:
+                    return bool(send(server, action, connection.id))
+        except (Unavailable, OutcomeUnknown) as error:
+            failure = error
+    if failure is not None:
+        raise failure
+    return False
+
+
 def _connect(server: str) -> psycopg.Connection:
     options = {"dbname": "txstore", "user": ADMIN_USER, "password": admin_password(), "connect_timeout": TIMEOUT_S}
     options |= tls.libpq_options(settings.DATA_DIR, os.environ)

@@ -164,7 +164,7 @@ class PgwireServer:
         self, channel: FrontendChannel, user: UserState, database: DatabaseInfo, options: dict[str, str]
     ) -> None:
         pid = 0
-        while not pid or pid in user.sessions:
+        while not pid or any(pid in other.sessions for other in self._users.values()):
             pid = secrets.randbelow(2**31)
         key = pid.to_bytes(4, "big") + secrets.token_bytes(4)
         number = next(self._session_numbers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -12,7 +13,7 @@ from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, TRANSACTION_ENDS
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result
-from txstore.server.pgwire import commands, notifications, session_functions, session_views
+from txstore.server.pgwire import admin_client, commands, notifications, session_functions, session_views
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand
 from txstore.server.pgwire.databases import Databases
@@ -344,7 +345,7 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
             session.transactions.require_writer()
             return (await session.transactions.client().fence(id)).state
         case "pg_cancel_backend" | "pg_terminate_backend", [pid]:
-            return _signal_backend(session, pid or "", terminates=function == "pg_terminate_backend")
+            return await _signal_backend(session, pid or "", terminates=function == "pg_terminate_backend")
         case "pg_advisory_unlock_all", []:
             await session.transactions.locks.release(is_xact=False)
             return ""
@@ -357,15 +358,29 @@ async def _call_function(session: SqlSession, function: str, arguments: list[str
     return str(session.pid) if function == "pg_backend_pid" else server_values.get(function)
 
 
-def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> str:
-    """Cancels the statement of one of the user's sessions, or ends that session. Returns whether it exists."""
-    target = session.user.sessions.get(int(pid)) if pid.isdecimal() and len(pid) <= 10 else None
+async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> str:
+    """Cancels the statement of a session, or ends that session. Returns whether it exists."""
+    number = int(pid) if pid.isdecimal() and len(pid) <= 10 else 0
+    target = session.user.sessions.get(number)
     if target is None:
-        session.transactions.warn("WARNING", "01000", f"you have no session {pid:.20} on this SQL server")
-    elif terminates:
+        return "t" if await _signal_as_administrator(session, number, terminates) else "f"
+    if terminates:
         target.terminate("terminating connection due to administrator command")
         session.channel.check_termination()
     else:
         target.cancel()
         session.transactions.interrupts.check_for_interrupts()
-    return "f" if target is None else "t"
+    return "t"
+
+
+async def _signal_as_administrator(session: SqlSession, pid: int, terminates: bool) -> bool:
+    """Reaches the sessions of all users on all SQL servers. It needs no worker, which that session may keep busy."""
+    await session.user.check_now()
+    if not session.user.account.is_superuser or session.settings.context.role:
+        session.transactions.warn("WARNING", "01000", f"you have no session {pid} on this SQL server")
+        return False
+    action = admin_client.END if terminates else admin_client.CANCEL
+    is_found = await asyncio.to_thread(admin_client.send_by_pid, action, pid)
+    if not is_found:
+        session.transactions.warn("WARNING", "01000", f"PID {pid} is not a PostgreSQL backend process")
+    return is_found

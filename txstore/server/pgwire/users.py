@@ -48,6 +48,7 @@ class Account(NamedTuple):
     settings: tuple[tuple[str, str], ...] = ()  # from ALTER ROLE … SET
     granted: tuple[str, ...] = ()  # what only its privileges admit it to
     may_hold_locks: bool = False
+    is_superuser: bool = False
 
     @property
     def role_name(self) -> str:
@@ -99,7 +100,17 @@ def look_up(known: Account | None = None, **condition: object) -> Account | None
     may_read, may_write, may_hold = [action in granted or user.has_perm(held) for action, held in PERMISSIONS.items()]
     options = RoleOptions.objects.filter(role=FIRST_USER + user.pk).first()
     settings = tuple(options.settings.items()) if options else ()
-    return Account(user.pk, user.username, may_read, may_write, scram.verifier_of(user), settings, granted, may_hold)
+    return Account(
+        user.pk,
+        user.username,
+        may_read,
+        may_write,
+        scram.verifier_of(user),
+        settings,
+        granted,
+        may_hold,
+        user.is_superuser,
+    )
 
 
 class UserState:
