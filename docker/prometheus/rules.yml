@@ -309,6 +309,28 @@ groups:
       description: Install the same build of PostgreSQL and ICU on all nodes, and restart them.
       runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#postgres_builds'
       evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreDefinitions
+    expr: max by (subject) (txstore_health_check_state{check="definitions"}) == 2
+    labels:
+      check: definitions
+      subject: '{{ $labels.subject }}'
+      severity: warning
+    annotations:
+      summary: 'Definitions: {{ $labels.subject }}'
+      description: Drop each object, and create it again. Save the rows of a table first, by a backup.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#definitions'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
+  - alert: TxstoreDefinitions
+    expr: max by (subject) (txstore_health_check_state{check="definitions"}) == 3
+    labels:
+      check: definitions
+      subject: '{{ $labels.subject }}'
+      severity: critical
+    annotations:
+      summary: 'Definitions: {{ $labels.subject }}'
+      description: Drop each object, and create it again. Save the rows of a table first, by a backup.
+      runbook_url: '{{ $externalLabels.txstore_url }}/docs/monitoring#definitions'
+      evidence_url: '{{ $externalLabels.txstore_url }}/admin/cluster/'
   - alert: TxstoreLeaderChanges
     expr: max(sum by (group) (increase(txstore_replica_elections_won_total[300s]))) >= 5
     labels:

@@ -306,6 +306,23 @@ class PostgresBuilds(StatusCheck):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Definitions(StatusCheck):
+    """Names the objects whose stored definitions a node has failed to load."""
+
+    name = "definitions"
+    title = "Definitions"
+    advice = "Drop each object, and create it again. Save the rows of a table first, by a backup."
+    every_s = 10
+
+    def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
+        broken = sorted({text for node in status["nodes"] for text in node.get("broken_objects") or ()})
+        if broken:
+            yield CheckSample(CLUSTER, FAIL, f"cannot load: {'; '.join(broken)}", len(broken))
+        else:
+            yield CheckSample(CLUSTER, OK, "the nodes have loaded every definition that a statement needed", 0)
+
+
+@dataclass(frozen=True, kw_only=True)
 class CanaryCheck(Check):
     """A real transaction over two shards commits in time, and the following snapshot is consistent."""
 
@@ -484,7 +501,7 @@ CHECKS: dict[str, type[Check]] = {
     check.name: check
     for check in (
         NodeAnswers, GroupLeader, ReplicaLag, InDoubtAge, DiskSpace, ClockDifference, CanaryCheck, DatabasesCheck,
-        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, *METRIC_CHECKS,
+        Invariants, BackupAge, ServerAnswers, Certificates, PostgresBuilds, Definitions, *METRIC_CHECKS,
     )
 }  # fmt: skip
 TITLES = {name: check.title for name, check in CHECKS.items()} | {SELF_CHECK: "Self-check", WATCHDOG: "Watch"}

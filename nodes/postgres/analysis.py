@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 
 from nodes.postgres import effects, permission_checks
 from nodes.postgres.bodies import adapted_block
+from nodes.postgres.broken import naming_broken
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
 from nodes.postgres.context import enter_sql
 from nodes.postgres.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
@@ -24,11 +25,12 @@ from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, cert
 from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
-from nodes.sql.plan import BLOCK, CALL, GatherPlan, InsertPlan, Plan, SearchPlan
+from nodes.sql.plan import BLOCK, CALL, RESTORE, GatherPlan, IndexedTable, InsertPlan, Plan, SearchPlan
 from nodes.sql.prepare import PlanKey
 from nodes.sql.pushdown.expressions import Untranslatable
 from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
 from nodes.sql.schema import (
+    BYTEA,
     CATALOG_TABLE,
     COLLATION,
     DOMAIN,
@@ -50,6 +52,7 @@ from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import DDL
 from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
+from txstore.protocol.versions import RESTORE_ROWS
 
 TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and this much more for each character
 
@@ -78,6 +81,8 @@ def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
     time that the literal 'now' stands for."""
     sql, style, in_pages, database.times, database.context = key
     try:
+        if style == text.SAVED_ROWS:
+            return _plan_restore(database, sql)
         return _analyse(database, sql, style, in_pages, now_us)
     finally:
         database.times = DEFAULT_TIMES
@@ -88,6 +93,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     if stmt.kind == DDL and (creation := read_creation(stmt)).parameter_count:
         source = _analyse(database, creation.query, text.NUMBERED, False, now_us)
         return Plan(DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
+    if stmt.kind == text.LOCK_TABLE:
+        return _plan_lock(database, stmt.sql)
     if stmt.kind != text.QUERY:
         constraints = _constraints(database, stmt) if stmt.kind == text.CONSTRAINTS else None
         is_reusable = constraints is None or stmt.name_list == ("",)  # only names depend on the catalog
@@ -96,7 +103,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     with client_error_positions(stmt):
         loaded = database.referenced(identifiers := text.identifiers_in(stmt.sql))
         database.load(database.named(identifiers))
-        plan, query = describe(database, stmt.sql)
+        plan, query = _describe_intact(database, stmt.sql, identifiers)
     refuse_physical(database, query)
     literals = time_literals(
         database.connection, stmt.sql, query, f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
@@ -129,6 +136,29 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
             _plan_inline(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
+    return plan
+
+
+def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[Plan, Node]:
+    """A table with a broken index or trigger can still be read."""
+    with naming_broken(database, identifiers):
+        plan, query = describe(database, sql)
+    for table in _targets(database, query) if database.broken else ():
+        database.refuse_broken(database.entries.parts(table))
+    return plan, query
+
+
+def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
+    """PostgreSQL must not plan it, because that could call the function of a default (restoring.py)."""
+    entries = database.entries
+    name = sql.removeprefix(RESTORE_ROWS)
+    table = entries.table(entries.namespace + name)
+    if table is None or table.kind != TABLE:
+        raise BadRequest(f'relation "{name:.200}" does not exist', sqlstate="42P01")
+    plan = Plan(RESTORE, sql, [BYTEA], entries=[(table.name, table.id, table.version)], changed=[table.name])
+    stored = IndexedTable(without_ddl(table), list(map(without_ddl, entries.indexes(table))))
+    plan.gathered = GatherPlan(sql, plan.parameters, [stored], written=[0], context=database.context)
+    _add_name_dependencies(entries, plan, set(), {"": RESTORE})
     return plan
 
 
@@ -189,6 +219,24 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, set(), query)
     return plan
+
+
+def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
+    """LOCK TABLE takes the same way as in code (locking.py)."""
+    database.connection.describe(sql)  # this only checks the syntax
+    without_comments = " ".join([token.text for token in tokenize(sql) if token.text not in "()"])
+    ((calls,),) = database.connection.rows(f"SELECT txstore_without_lock({quote_literal(without_comments)})")
+    if calls == without_comments:
+        raise NotSupported("a name with Unicode escapes in LOCK TABLE")
+    database.load(database.named(text.identifiers_in(sql)))
+    try:
+        plan, query = describe(database, calls)
+    except BadRequest as error:
+        error.info.detail.pop("position", None)  # it is not in the client's text
+        raise
+    plan.kind = text.LOCK_TABLE
+    plan.text = normalized(sql)
+    return _plan_code(database, plan, calls, query)
 
 
 def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableDef, int]]:
@@ -348,7 +396,7 @@ def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) 
     try:
         return _explain(database, sql)
     except BadRequest as error:
-        if not all(map(database.holds, loaded)):  # to estimate a condition, PostgreSQL may look up a computed name
+        if any(map(database.needs_loading, loaded)):  # PostgreSQL may look up a computed name to estimate a condition
             database.load(loaded)
             return _generic_plan(database, sql, loaded)
         if error.info.sqlstate != "42P10" or (other := text.with_conflict_target(sql, "((0))")) == sql:

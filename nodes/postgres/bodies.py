@@ -20,6 +20,7 @@ SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revo
 _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
 _EDGE, _QUOTE = "/*txstore*/", "$txstore$"  # pg_get_functiondef leaves out what is between any two of these
 _RECORD, _MARK = "pg_catalog.txstore_record", "IF pg_catalog.txstore_mark() THEN END IF"
+_WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
 _END = re.compile(r"\s*;")
 _TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
 _RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
@@ -52,6 +53,13 @@ def adapted_function(script: str) -> str:
 def is_recorded(script: str) -> bool:
     """Returns whether a routine may change the schema, and so records its statements (replay.py)."""
     return _MARK in adapted_function(script)
+
+
+def written_body(script: str) -> str:
+    """Returns the body of a stored definition without its quotes, or "" if `adapted_function` leaves it alone."""
+    if adapted_function(script) == script:
+        return ""
+    return _body_of(script).split("$", 2)[-1].rsplit("$", 2)[0]
 
 
 def refuse_markers(script: str) -> None:
@@ -103,6 +111,11 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
         if first == "notify" and len(tokens) in (2, 4):
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
             edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
+        elif first == "lock":
+            edits.append((whole, f"{_EDGE}EXECUTE {_WITHOUT_LOCK}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
+        elif not records and _only_executes(tokens) and "lock" in body.lower():
+            rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
+            edits.append((rest, f"{_EDGE}{_WITHOUT_LOCK}(({_EDGE}{rest.text}{_EDGE})::text){_EDGE}"))
         elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
             edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
         elif records and _only_executes(tokens):

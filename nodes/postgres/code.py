@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, ClassVar, cast
 
@@ -16,15 +18,18 @@ import xxhash
 from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
-from nodes.postgres import loader
+from nodes.postgres import effects, loader
 from nodes.postgres.analysis import refuse_physical
 from nodes.postgres.bodies import is_recorded
 from nodes.postgres.connection import FIRST_USER_ID, Result, missing_function, quote_literal
 from nodes.postgres.context import enter_sql, leave_sql
+from nodes.postgres.creation import refuse_other_sessions
 from nodes.postgres.database import MAX_DEAD_ROWS, EmbeddedDatabase
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes, read_sequences
+from nodes.postgres.locking import TableLockRequest, lock_timeout_ms
 from nodes.postgres.nested_privileges import NestedPrivileges
 from nodes.postgres.permission_checks import refuse_explaining_barriers
+from nodes.postgres.privileges import as_json
 from nodes.postgres.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, EventRecorder, Recorder
 from nodes.postgres.replay import Replayed, ReplayRecorder
 from nodes.postgres.sandbox import Sandbox, relations_in
@@ -40,7 +45,19 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, Scan, TriggerEvent
 from nodes.sql.prepare import RESERVED_PREFIX
-from nodes.sql.schema import DEFERRABLE, DEFERRED, IMMEDIATE, ROUTINES, SEQUENCE, TABLE, VIEW, SequenceState, TableDef
+from nodes.sql.schema import (
+    DEFERRABLE,
+    DEFERRED,
+    IMMEDIATE,
+    INDEX,
+    ROUTINES,
+    SEQUENCE,
+    TABLE,
+    TRIGGER,
+    VIEW,
+    SequenceState,
+    TableDef,
+)
 from nodes.sql.tree import Node
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import SET, SET_LOCAL
@@ -86,6 +103,8 @@ class Discovery(msgspec.Struct, array_like=True):
     is_bulk: bool = False  # a run has written many rows, or run many statements
     needs_details: bool = False  # without the report of each row and each execution, more rows would be read
     has_overflowed: bool = False  # these reports were too many
+    table_locks: dict[str, bool] = {}  # whether each `TableLockRequest.key` was granted
+    lock_errors: dict[int, str] | None = None  # by `Scan.planning`; None until a handler may have to catch one
 
     @property
     def omits_details(self) -> bool:
@@ -112,6 +131,9 @@ class CodeResult(msgspec.Struct, array_like=True):
     footprint: Footprint | None = None
     seq_starts: list[SequenceState] = []  # the states before the run
     lacks_changes: bool = False  # it could not count, so its tables were not compared
+    table_lock: TableLockRequest | None = None  # it has stopped there
+    lock_timeout_ms: int = 0  # that the code has asked for
+    may_catch_lock_errors: bool = False
 
 
 class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
@@ -131,7 +153,7 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         work, discovery = self.task.work, replace(self.discovery, footprint=None)
         if (footprint := self.discovery.footprint) is not None:
             work = _expecting(database, work, footprint)
-            keys = _immediate_keys(work, work.gathered.plan, discovery)
+            keys = _immediate_keys(work.gathered.plan, discovery)
             discovery.exact_keys = footprint.exact_keys & {each.key.name for each in keys}
         run = _SpilledRun(database, self.task) if self.is_spilled else _Run(database, work)
         whole = {at for at, names in enumerate(self.task.files) if names}
@@ -180,6 +202,9 @@ class _Run(Evaluation):
                 written = [plan.tables[at].table.name for at in plan.written]
                 drawn = [each.name for each, count in plan.sequences if count]
                 outcome.footprint = Footprint(written, drawn, discovery.exact_keys)
+        elif self._recorder.plans:  # the sandbox has ended the run, perhaps only because rows were missing
+            with database.connection.reopened():
+                _Dependencies(database, self._work, self._recorder, outcome, self._code).add([], self._before, whole)
         return outcome
 
     # -- before the statement
@@ -208,6 +233,8 @@ class _Run(Evaluation):
         is_open = is_open or any(map(_COMPUTES_NAME.search, [self._plan.sql, *[each.script for each in self._code]]))
         self._may_use_any_entry = is_open
         database.load([*entries, *reached, *(database.referenced({"pg_catalog"}) if is_open else ())])
+        database.refuse_broken(entry for entry in reached if entry.kind not in (INDEX, TRIGGER))
+        self._refuse_broken_parts()
         self._ids = {each.name: id for id, each in database.objects().items()}
         self._deferred, self._immediate = self._constraint_triggers()
         for index in [each for at in self._plan.written for each in self._plan.tables[at].indexes if not each.job_id]:
@@ -246,9 +273,12 @@ class _Run(Evaluation):
         if immediate := self._immediate + [self._ids[name] for name in discovery.exact_keys]:
             script.append(f"CALL txstore_make_immediate({_ids(immediate)})")
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
-            script.append(f"CALL txstore_probe({_ids(probed)})")
+            script.append(f"CALL txstore_probe({_ids(probed)}, {discovery.lock_errors is not None})")
             self._database.count_dead_entries(len(probed))
         return "; ".join([*script, super()._session_sql()])
+
+    def _texts(self) -> list[str]:
+        return [*super()._texts(), *[routine.script for routine in self._code]]
 
     def _firing_sql(self) -> str:
         names = {f"txstore_{self._ids[each.trigger]}" for each in self._discovery.events}
@@ -280,7 +310,12 @@ class _Run(Evaluation):
         settings |= {"debug_print_plan": "on", "plan_cache_mode": "auto" if reuses_plans else "force_custom_plan"}
         if reuses_plans and self._uses_indexes:  # a table may grow long after its plan was made
             settings["enable_seqscan"] = "off"
-        settings |= {"statement_timeout": str(discovery.timeout_ms)}
+        settings |= {
+            "statement_timeout": str(discovery.timeout_ms),
+            "txstore.table_locks": as_json(discovery.table_locks),
+        }
+        if discovery.lock_errors is not None:
+            settings["txstore.lock_errors"] = as_json(discovery.lock_errors)
         script = [f"SET LOCAL {name} = {value}" for name, value in settings.items()]
         if isinstance(self._recorder, ReplayRecorder):
             self._recorder.begin(discovery.may_write)
@@ -355,8 +390,9 @@ class _Run(Evaluation):
         if self._cannot_count():
             self._outcome.lacks_changes = True
             return
-        for each in () if self._work.gathered.is_restore else self._written:
-            loader.refuse_unstable(self._database, each.table)
+        for stored in self._written:
+            loader.refuse_unstable(self._database, stored.table)
+        loader.refuse_unstable_keys(self._database, self._written, self._plan.times, only_written=True)
         super()._add_changes(found, before)
 
     def _aside(self, script: str) -> list[list[str]]:
@@ -398,7 +434,9 @@ class _SpilledRun(_Run, SpilledEvaluation):
 
 
 class _Dependencies:
-    """Completes the `outcome` of a run, which may have called the routines `code`. Raises the error for the client."""
+    """Completes the `outcome` of a run, which may have called the routines `code`.
+
+    A refusal becomes the error of the run, and so counts only if the run had all its rows up to that point."""
 
     def __init__(
         self,
@@ -414,6 +452,9 @@ class _Dependencies:
         self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database)
         scripts = [self._plan.sql, *[each.script for each in code]]
         self._catches = any(routines.may_catch_violations(database.entries, each) for each in scripts)
+        self._refusal: StoreError | None = None
+        outcome.may_catch_lock_errors = any(map(routines.may_catch_lock_errors, scripts))
+        outcome.lock_timeout_ms = lock_timeout_ms(code, effects.assigned_values(database.connection, "lock_timeout"))
 
     def add(self, locked_ids: list[str], before: list[Result], whole: set[int]) -> None:
         planner, outcome, discovery = self._planner, self._outcome, self._discovery
@@ -444,6 +485,30 @@ class _Dependencies:
         discovery.needs_details |= needs_details and discovery.is_bulk
         discovery.has_overflowed |= self._recorder.has_overflowed
         self._add_entries()
+        self._add_table_lock()
+        if self._refusal is not None:
+            outcome.found = replace(outcome.found, error=self._refusal.info, effects=[], seq_states=[])
+            outcome.notices = []
+
+    @contextmanager
+    def _deferring_refusals(self) -> Iterator[None]:
+        try:
+            yield
+        except (BadRequest, NotSupported) as error:
+            self._refusal = self._refusal or error
+
+    def _refuse_closed_tables(self, tables: list[TableDef]) -> None:
+        refuse_other_sessions(tables, self._plan.context)
+        for table in tables:
+            if table.name.startswith(RESERVED_PREFIX):
+                raise BadRequest(f"permission denied for table {table.name}", sqlstate="42501")
+
+    def _add_table_lock(self) -> None:
+        request = self._recorder.table_lock
+        if request is not None and self._refusal is None and (table := self._database.entry_of(request.oid)):
+            with self._deferring_refusals():
+                self._refuse_closed_tables([table])
+                self._outcome.table_lock = replace(request, table=without_ddl(table))
 
     def _needs_details(self, whole: set[int]) -> bool:
         recorder, planner = self._recorder, self._planner
@@ -459,19 +524,26 @@ class _Dependencies:
     def _statements(self) -> list[tuple[Node, Executions]]:
         """Nothing is read or locked for a statement that PostgreSQL has planned, and then denied."""
         database, error, plans = self._database, self._outcome.found.error, list(self._recorder.plans.items())
-        for printed in self._recorder.physical:
-            refuse_physical(database, tree.parse(printed, is_wrapped=False))
         if error is not None and error.sqlstate == "42501" and self._recorder.is_last_plan_new:
             used = filter(None, map(database.entry_of, relations_in(plans[-1][0])))
             if error.message in [f"permission denied for {each.kind} {each.short_name}" for each in used]:
                 plans.pop()
-        return [(_parsed(printed), executions) for printed, executions in plans]
+        statements: list[tuple[Node, Executions]] = []
+        with self._deferring_refusals():
+            for printed, executions in plans:
+                self._refuse_closed_tables(list(filter(None, map(database.entry_of, relations_in(printed)))))
+                statements.append((_parsed(printed), executions))
+            for printed in self._recorder.physical:
+                refuse_physical(database, tree.parse(printed, is_wrapped=False))
+        return statements
 
     def _permitted(self, statements: list[tuple[Node, Executions]]) -> list[tuple[Node, Executions]]:
         if self._database.is_admin:
             return statements
         privileges = NestedPrivileges(self._database, self._recorder, [each for each, _ in statements])
         count, self._discovery.probed = privileges.check(self._discovery.probed, self._outcome.has_timed_out)
+        if privileges.refusal:  # it comes before any other
+            self._refusal = NotSupported(privileges.refusal)
         return statements[:count]
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
@@ -500,12 +572,12 @@ class _Dependencies:
         plan.sequences = sorted(counts, key=lambda each: each[1] != 0)
         plan.sets_sequences |= bool(functions & SETVAL)
         if plan.sets_sequences and functions & NEXTVAL and not self._recorder.changes_schema:
-            raise NotSupported("setval and nextval in one statement")
+            self._refusal = self._refusal or NotSupported("setval and nextval in one statement")
 
     def _exact_keys(self) -> set[str]:
         """A check after the whole statement is too late if a handler or a later write could mend the violation."""
         found, operations = set(), self._planner.operations
-        for each in _immediate_keys(self._work, self._planner.plan, self._discovery):
+        for each in _immediate_keys(self._planner.plan, self._discovery):
             may_catch = self._catches and (each.child in operations or each.parent in operations)
             if may_catch or self._planner.may_mend(each):
                 found.add(each.key.name)
@@ -535,18 +607,17 @@ class _Dependencies:
     def _add_entries(self) -> None:
         outcome, ids = self._outcome, {id for printed in self._recorder.plans for id in relations_in(printed)}
         if self._work.explains:  # PostgreSQL may have inlined a function that uses such a view
-            refuse_explaining_barriers(self._database, ids)
+            with self._deferring_refusals():
+                refuse_explaining_barriers(self._database, ids)
         used = [*[each.table for each in outcome.plan.tables], *[each for each, _ in outcome.plan.sequences]]
         used += [each for id in sorted(ids) if (each := self._database.entry_of(id)) and each.kind == VIEW]
-        for each in [each for each in used if each.name.startswith(RESERVED_PREFIX)]:
-            raise BadRequest(f"permission denied for table {each.name}", sqlstate="42501")
+        self._refuse_closed_tables([each.table for each in outcome.plan.tables])
         outcome.entries = list(dict.fromkeys(outcome.entries + [(e.name, e.id, e.version) for e in used + self._code]))
 
 
-def _immediate_keys(work: EvaluateGathered, plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef]:
+def _immediate_keys(plan: GatherPlan, discovery: Discovery) -> list[ForeignKeyRef]:
     """Returns the foreign keys that PostgreSQL may check after each nested statement."""
-    valid = [] if work.gathered.is_restore else [each for each in plan.references if not each.may_have_orphans]
-    return [each for each in valid if not is_deferred(discovery.modes, each.key.name, each.detail.timing)]
+    return [each for each in plan.references if not is_deferred(discovery.modes, each.key.name, each.detail.timing)]
 
 
 def _parsed(plan: str) -> Node:

@@ -34,6 +34,7 @@ from nodes.sql.schema import Locale, literal
 from txstore.errors import (
     BadRequest,
     ConstraintViolation,
+    LockNotAvailable,
     NotSupported,
     StoreError,
     TooLarge,
@@ -43,6 +44,7 @@ from txstore.errors import (
 
 CONNECT_S, RETRY_S = 60.0, 0.01
 SUPERUSER = "txstore_superuser"
+MAX_CLAIMS = 200  # each waits for 50 ms
 CHUNK_ROWS = 100
 MAX_WARNINGS = 100
 DROP_TIMEOUT_MS = 2_000
@@ -150,6 +152,22 @@ class PostgresConnection:
                 list(self._results())
             except (OSError, PostgresLost):
                 self.close()
+
+    @contextmanager
+    def reopened(self) -> Iterator[None]:
+        """Lets the catalogs be read once more after `close`. A tainted database stays so, and must run no code."""
+        path = Path(self._slot.name)
+        self.is_watched = False
+        self._refusal = ""
+        try:
+            self._slot, self._connection = _open_again(path)
+            self._readable = select.poll()
+            self._readable.register(self._connection.socket, select.POLLIN)
+            if int(self.rows(_DATABASE_ID)[0][0]) != self._database_id:
+                raise _lost()
+            yield
+        finally:
+            self.close()
 
     def _on_notice(self, notice: Result) -> None:
         """libpq ignores an exception, such as MemoryError, so a report counts as refused until it was examined."""
@@ -365,6 +383,8 @@ def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
         detail["position"] = int(position)
     if sandbox.user_frames(field(DiagnosticField.CONTEXT)):
         detail |= {name: truncate_message(field(code)) for name, code in _RAISED.items() if field(code)}
+    if sqlstate == "55P03" and sandbox.is_raised_by_store(field(DiagnosticField.CONTEXT)):
+        return LockNotAvailable(message)
     if sqlstate == "57014" or (sqlstate[:1] == "5" and field(DiagnosticField.SOURCE_FUNCTION) == "exec_stmt_raise"):
         return BadRequest(message, sqlstate=sqlstate, detail=detail)  # the server itself is well
     if message in ("permission denied for language c", "permission denied for language internal"):
@@ -410,6 +430,20 @@ def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[I
         if claimed is None:
             raise ConnectionError(reason)
     raise ConnectionError(f"an earlier session still uses the database {dbname}")
+
+
+def _open_again(path: Path) -> tuple[IO[str], pq.abc.PGconn]:
+    """Raises PostgresLost if another worker has taken the slot, or the last session does not end."""
+    try:
+        slot, database = _slot(path.parent, path.name, fcntl.LOCK_NB)
+    except OSError as error:
+        raise _lost() from error
+    connection = _connect(path.parent, "txstore", database)
+    if any(_claim(connection) for _ in range(MAX_CLAIMS)):
+        return slot, connection
+    connection.finish()
+    slot.close()
+    raise _lost()
 
 
 def _open_cache(socket_dir: Path, suffix: str, locale: Locale) -> pq.abc.PGconn:

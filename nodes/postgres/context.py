@@ -30,7 +30,7 @@ def _settings(database: EmbeddedDatabase) -> dict[str, str]:
 
 def _refill_sql(database: EmbeddedDatabase) -> str:
     view = database.context.refilled
-    return f"CALL txstore_refill({'NULL' if view == '*' else quote_literal(view)})" if view else ""
+    return f"CALL txstore_refill({quote_literal(view)})" if view else ""
 
 
 def set_role_sql(database: EmbeddedDatabase) -> str:

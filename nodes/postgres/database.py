@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import re
+import secrets
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
@@ -52,7 +53,7 @@ from nodes.sql.schema import (
 )
 from nodes.sql.text import identifiers_in
 from nodes.sql.values import collations, types
-from txstore.errors import BadRequest, NotSupported, TooLarge
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import temporary
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID, StatementContext
@@ -61,8 +62,13 @@ from txstore.protocol.roles import ADMIN
 LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
 MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
 MAX_DEAD_ENTRIES = 300
+FIRST_TABLE_ID = FIRST_TYPE_ID + FIRST_TYPE_ID // 2  # see `table_oid`
+SCRATCH_SCHEMA = f"txstore_scratch_{secrets.token_hex(8)}"  # no user can take this name
 TABLE_KINDS = (TABLE, INDEX, SEQUENCE, FOREIGN_KEY, TRIGGER)  # tables and their parts
 
+MAX_REASON_CHARACTERS = 200
+_SCRIPT_ERRORS = ("0A", "22", "23", "3F", "42", "P0")  # classes of sqlstates
+_LACKS_LOCALE = re.compile(r"^(ICU is not supported|could not create locale|collation .* does not exist)")
 _TABLE_COUNTS = {INDEX: 1, SEQUENCE: 1, TRIGGER: 1, FOREIGN_KEY: 2}  # a part's first dependencies are its tables
 _MATERIALIZED = "materialized view"  # the kind by which it is dropped
 _READS_CATALOGS = re.compile(
@@ -127,6 +133,7 @@ class EmbeddedDatabase:
         self._listing = ""
         self.times = DEFAULT_TIMES  # of the statement that is being analysed
         self.literals: list[int] = []  # the same; see `OidResolver`
+        self.broken: dict[str, str] = {}  # why each entry could not be loaded; see broken.py
         self._loaded: dict[str, LoadedEntry] = {}
         self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
         self.read_loaded()
@@ -169,6 +176,7 @@ class EmbeddedDatabase:
         can go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows
         it."""
         self.entries = entries
+        self.broken = {}
         self._sync_roles()
         if (listing := listing_sql(entries, self.roles)) != self._listing:
             self.connection.run(listing)
@@ -337,11 +345,23 @@ class EmbeddedDatabase:
         known = self.entries
         return closure(entries, lambda e: [*known.dependencies(e), *known.parts(e), *routines.named_by(known, e)])
 
-    def holds(self, entry: TableDef) -> bool:
-        return entry.name in self._loaded or (entry.kind, entry.short_name) == (SCHEMA, "public")
+    def needs_loading(self, entry: TableDef) -> bool:
+        is_built_in = (entry.kind, entry.short_name) == (SCHEMA, "public")
+        return entry.name not in self._loaded and entry.name not in self.broken and not is_built_in
+
+    def refuse_broken(self, entries: Iterable[TableDef]) -> None:
+        """Call it after `load`. Raises BadRequest."""
+        for entry in entries if self.broken else ():
+            if entry.name in self.broken:
+                message = f"{self.describe_broken(entry.name)}; nothing happened"
+                raise BadRequest(f"{message}. Drop it by a statement of its own, and create it again", sqlstate="42P17")
+
+    def describe_broken(self, name: str) -> str:
+        entry = self.entries.by_name[name]
+        return f"the {entry.kind} {entry.sql_name} cannot be loaded ({self.broken[name]})"
 
     def load(self, entries: Iterable[TableDef]) -> None:
-        """Creates the entries, after those that they need."""
+        """Creates the entries, after those that they need. It leaves out those that are `broken`."""
         missing: dict[str, TableDef] = {}
 
         def add(entry: TableDef, path: tuple[str, ...]) -> None:
@@ -358,10 +378,37 @@ class EmbeddedDatabase:
             entries = sorted(absent, key=lambda each: not routines.needs_no_table(self.entries, each))
         for entry in entries:
             add(entry, ())
-        ordered = [each for each in missing.values() if not self.holds(each)]
+        ordered = [each for each in missing.values() if self.needs_loading(each)]
         for at in range(0, len(ordered), LOAD_BATCH_SIZE):
             with self._maintenance():
-                self._create(ordered[at : at + LOAD_BATCH_SIZE])
+                self._create_loadable(ordered[at : at + LOAD_BATCH_SIZE])
+
+    def _create_loadable(self, entries: list[TableDef]) -> None:
+        """After a failure, it tries the entries one by one."""
+        for entry in entries if self.broken else ():
+            for needed in self.entries.dependencies(entry):
+                if needed.name in self.broken:
+                    self.broken[entry.name] = f"it needs the {needed.kind} {needed.sql_name}"
+        entries = [entry for entry in entries if entry.name not in self.broken]
+        try:
+            if entries:
+                self._create(entries)
+        except (BadRequest, NotSupported, ConstraintViolation) as error:
+            if not self._is_fault_of_script(error):
+                raise
+            if len(entries) == 1:
+                self.broken[entries[0].name] = error.info.message[:MAX_REASON_CHARACTERS]
+            else:
+                for entry in entries:
+                    self._create_loadable([entry])
+
+    def _is_fault_of_script(self, error: StoreError) -> bool:
+        """A dump must not leave out what another node could load, or this one later."""
+        connection = self.connection
+        if not connection.is_open or connection.database.startswith(CACHE_DATABASE):
+            return False
+        depends_on_build = bool(connection.missing_extensions) or _LACKS_LOCALE.search(str(error))
+        return error.info.sqlstate[:2] in _SCRIPT_ERRORS and not depends_on_build
 
     def staged_indexes_sql(self, tables: Iterable[TableDef]) -> str:
         """Returns the statements that create the tables' staged indexes, and loads what these need. Only the
@@ -421,6 +468,9 @@ class EmbeddedDatabase:
         if refresh := refresh_sql(entry):  # that would run its query
             populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
             entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
+        if entry.kind == TABLE and not self.connection.database.startswith(CACHE_DATABASE):
+            renumber = f"CALL txstore_renumber_table({quote_literal(entry.sql_name)}, {table_oid(entry)})"
+            entry = replace(entry, script=f"{entry.script}; {renumber}")
         if entry.kind not in self._renumbered:
             return entry.script
         procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
@@ -484,18 +534,22 @@ class EmbeddedDatabase:
 
     def objects(self) -> ObjectNames:
         if self._has_new_objects:
-            self._objects, self._has_new_objects = self.read_objects([]), False
+            loaded = filter(None, map(self.entries.table, self._loaded))
+            table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == TABLE}
+            self._objects = self.read_objects(list(table_ids - self._objects.keys()))
+            self._has_new_objects = False
             self._newest_id = max(filter(FIRST_TYPE_ID.__gt__, map(int, self._objects)), default=0)
         return self._objects
 
     def read_objects(self, ids: list[str]) -> ObjectNames:
         """Returns `objects` after DDL that has added some, and may have changed or dropped those with these ids. New
         ones come in the order of their creation, in which their entries then get their ids."""
-        rows = self.connection.rows(f"SELECT * FROM txstore_list_objects('{{{','.join(ids)}}}', {self._newest_id})")
+        arguments = f"'{{{','.join(ids)}}}', {self._newest_id}, {FIRST_TABLE_ID}"
+        rows = self.connection.rows(f"SELECT * FROM txstore_list_objects({arguments})")
         found, namespace = dict(self._objects), self.entries.namespace
         for id in ids:
             found.pop(id, None)
-        for id, kind, schema, word, owner, suffix in rows:  # a table is older than its parts
+        for id, kind, schema, word, owner, suffix in rows:  # a table comes before its parts
             table = found[owner].name.removeprefix(namespace) if owner in found else ""
             is_part = kind in (FOREIGN_KEY, TRIGGER)
             name = f"{table}/{word}{suffix}" if is_part else name_in_catalog(kind, schema, word + suffix)
@@ -606,6 +660,11 @@ def _reads_catalogs(entry: TableDef) -> bool:
 def type_id(entry: TableDef) -> int:
     """Returns the id by which clients know a type, or the row type of a table or a view. Its array has the next one."""
     return FIRST_TYPE_ID + 2 * (entry.first_id or entry.id)
+
+
+def table_oid(entry: TableDef) -> int:
+    """Returns the id that a table has in pg_class. Other relations have different ones in each embedded database."""
+    return FIRST_TABLE_ID + (entry.first_id or entry.id)
 
 
 def _insert_sql(loaded: dict[str, LoadedEntry]) -> str:

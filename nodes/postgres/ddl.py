@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.core.engine import Evaluator
-from nodes.postgres import grants, loader, public_schema
+from nodes.postgres import broken, grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.collations import check_locale
 from nodes.postgres.connection import quote_literal
@@ -51,6 +51,8 @@ from nodes.sql.gather.changes import TableDelta
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import IndexedTable
+from nodes.sql.privileges import PUBLIC_DROPPED
 from nodes.sql.routines import names_in
 from nodes.sql.schema import (
     CATALOG_TABLE,
@@ -64,6 +66,7 @@ from nodes.sql.schema import (
     SCHEMA,
     SEQUENCE,
     TABLE,
+    TRIGGER,
     TYPE,
     DatabaseDef,
     IndexDef,
@@ -124,6 +127,13 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         identifiers |= public_schema.unnamed_objects(self.request.statements, database.entries)
         for name in identifiers & {"txstore_loaded", "txstore_databases"}:
             raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
+        database.load(database.named(identifiers))
+        if (drop := broken.plan_drop(database, self.request)) is not None:
+            return drop
+        with broken.naming_broken(database, identifiers_of(self.request)):
+            return self._plan_in_postgres(database, identifiers)
+
+    def _plan_in_postgres(self, database: EmbeddedDatabase, identifiers: set[str]) -> DdlPlan:
         if not any(map(is_truncate, self.request.statements)):
             # Most changes leave the foreign keys alone, which may lead to hundreds of other tables.
             try:
@@ -138,7 +148,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
 
     def _truncated(self, database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
         """Returns the tables that a TRUNCATE empties, or [] if it does more, such as restarting a sequence."""
-        load_affected(database, identifiers)
+        affected = load_affected(database, identifiers)
+        database.refuse_broken(entry for entry in affected if entry.kind in (FOREIGN_KEY, TRIGGER))
         database.objects()
         try:
             database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}")
@@ -190,7 +201,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 fill = fill_of(database, creation, each) if creation.fills and not self.request.is_restore else None
         built_in = grants.changed_built_ins(database, self.request.statements)
         built_in += public_schema.changed_entry(database, dry_run)
-        plan = plan_change(self.request, database.entries, dry_run, database, built_in)
+        unloaded = broken.dropped_along(database, dry_run, any(entry.script == PUBLIC_DROPPED for entry in built_in))
+        plan = plan_change(self.request, database.entries, dry_run, database, built_in, unloaded)
         if not self.request.is_restore:
             refuse_unloadable(database, dry_run)
         plan.fill, plan.warnings = fill, database.connection.warnings
@@ -291,7 +303,7 @@ def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: 
     named = [each for each in named if each.kind not in (EXTENSION, COLLATION) or each.kind in identifiers]
     affected = database.with_dependencies(closure(named, neighbours))
     database.load(affected)
-    return affected
+    return [entry for entry in affected if entry.kind != SEQUENCE or entry.name not in database.broken]
 
 
 def _affected(entries: Catalog, truncates: bool, with_keys: bool, entry: TableDef) -> list[TableDef]:
@@ -369,6 +381,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         try:
             self._fill_and_change(database, stored)
             with loader.refusing_virtual_errors([table_pass.target]):
+                indexed = [IndexedTable(table_pass.target, table_pass.indexes)]
+                loader.refuse_unstable_keys(database, indexed, self.request.times, only_written=False)
                 (result,) = database.connection.run(loader.select_all_sql(table_pass.target, table_pass.indexes))
             states = read_sequences(database, table_pass.sequences) if table_pass.sequences else []
             self._refuse_older_sequences(database)

@@ -91,6 +91,12 @@ def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupport
     return effects.compacted(found)[:MAX_LOCK_CALLS], None
 
 
+def assigned_values(connection: PostgresConnection, setting: str) -> list[str]:
+    """Returns all values that the last run has given a setting, even if it has failed."""
+    reported_effects = [effect for _, effect in _reports(connection) if effect.kind in (SET, SET_LOCAL)]
+    return [effect.value or "" for effect in reported_effects if effect.name == setting]
+
+
 def of_sequences(connection: PostgresConnection, plan: GatherPlan, ends: list[SequenceState | None]) -> list[Effect]:
     """Returns the values for `currval`. That for `lastval` comes last."""
     found = [

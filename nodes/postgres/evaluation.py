@@ -7,23 +7,34 @@ So an evaluation has no effect, and the gateway may repeat it with more rows.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from itertools import chain
 from typing import Any, ClassVar
 
 import msgspec
-import xxhash
 
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES, is_overflow, overflow
 from nodes.postgres import effects, loader, public_schema
-from nodes.postgres.connection import CHUNK_ROWS, Cells, PostgresLost, Result, quote_literal, result_too_large, size_of
+from nodes.postgres.bodies import written_body
+from nodes.postgres.connection import (
+    CHUNK_ROWS,
+    MAX_WARNINGS,
+    Cells,
+    PostgresLost,
+    Result,
+    quote_literal,
+    result_too_large,
+    size_of,
+)
 from nodes.postgres.context import enter, enter_sql, leave, leave_sql
 from nodes.postgres.creation import refuse_other_sessions
-from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.database import SCRATCH_SCHEMA, EmbeddedDatabase
 from nodes.postgres.loader import report_damage
-from nodes.postgres.rewriting import time_parameter
+from nodes.postgres.privileges import as_json
+from nodes.postgres.rewriting import may_read_relative_times, time_parameter
 from nodes.postgres.temp_files import space
 from nodes.postgres.worker import process, with_database
 from nodes.sql import routines, text
@@ -34,19 +45,19 @@ from nodes.sql.gather.pages import SpoolCursor
 from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
 from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable, Scan
-from nodes.sql.schema import NO_LAYER, TEXT, CatalogLayer, SequenceState, TableDef
+from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef, quote
 from nodes.sql.sequences import definition_of
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import Effect
 from txstore.protocol.json_values import large_as_text
 from txstore.protocol.limits import MAX_ROW_BYTES
-from txstore.protocol.requests import SPOOLED, Column
+from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column
 from txstore.protocol.requests import Result as StatementResult
 
 MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 50_000, 5 * MAX_ROW_BYTES // 2  # more changes go through spilled.py
 SPOOL_ROWS, SPOOL_BYTES = 20_000, 4 << 20  # of a page of a spooled result
-_BODY_COLUMNS = {"prosrc", "routine_definition"}
+_BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)
 _UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
 
 
@@ -80,7 +91,7 @@ class GatherResult(msgspec.Struct, array_like=True):
 class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     """Runs a statement on the `rows` of its tables. `seq_states` has the state of each of its sequences.
 
-    `seed` is different for each statement, and makes its random numbers and its hidden keys. The result continues the
+    `seed` is different for each statement, and makes its hidden keys. The result continues the
     encoded Result `prior_result`, if there is one. `catalog_ts` is as in `with_database`. If it `is_dry_run`, nothing
     is to be written. With `explains`, the result is PostgreSQL's account of the run. `as_text` is
     as in `Statement`.
@@ -107,10 +118,11 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     layer: CatalogLayer = NO_LAYER
     earlier_effects: list[Effect] = []
     explain_format: str = "text"
+    random_key: bytes = b""  # is secret, and makes the random values of all runs
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         plan = self.gathered.plan  # only the database for tools has stable ids, and the bodies as they were written
-        is_for_tools = plan.reads_catalogs and (self.as_text or bool(_BODY_COLUMNS & text.identifiers_in(plan.sql)))
+        is_for_tools = plan.reads_catalogs and (self.as_text or bool(_BODY_COLUMNS.search(plan.sql)))
         session = self.gathered.session
         with process.in_database_of(self.user, session, self.layer) if is_for_tools else nullcontext():
             return with_database(
@@ -145,12 +157,13 @@ class Evaluation:
             return GatherResult(is_stale=True)
         keys = [database.entries.by_name[each.key.name] for each in plan.references if each.detail.has_action]
         self._load([*filter(None, entries), *keys, *database.referenced(text.identifiers_in(plan.sql))])
+        database.refuse_broken([*filter(None, entries), *keys])
         filled = {
             each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
         }
         before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
         refuse_other_sessions([each.table for each in plan.tables], plan.context)
-        database.count_dead_entries(sum([each.table.is_materialized_view for each in plan.tables]))
+        database.count_dead_entries(sum([loader.changes_catalog(each.table) for each in plan.tables]))
         database.connection.effects.clear()
         try:
             before = self._fill()
@@ -175,6 +188,11 @@ class Evaluation:
 
     def _load(self, entries: list[TableDef]) -> None:
         self._database.load(entries)
+        self._refuse_broken_parts()
+
+    def _refuse_broken_parts(self) -> None:
+        for at in self._plan.written if self._database.broken else ():
+            self._database.refuse_broken(self._database.entries.parts(self._plan.tables[at].table))
 
     def _roll_back(self, filled: dict[str, int]) -> None:
         self._database.roll_back(filled)
@@ -192,12 +210,14 @@ class Evaluation:
             self._fill()
             leave(self._database, self._plan.times)
             for at, each in enumerate(self._written):
-                connection.run(f"CALL txstore_divert({quote_literal(each.table.sql_name)}, 'txstore_new{at}')")
+                connection.run(f"CALL txstore_divert({quote_literal(each.table.sql_name)}, '{SCRATCH_SCHEMA}{at}')")
             enter(self._database, self._plan.times)
             connection.execute(self._plan.sql, self._params(), MAX_BYTES)
             leave(self._database, self._plan.times)
             for at, each in enumerate(self._written):
-                table = msgspec.structs.replace(each.table, sql_name=f"txstore_new{at}")
+                table = msgspec.structs.replace(
+                    each.table, sql_name=f"{SCRATCH_SCHEMA}{at}.{quote(each.table.short_name)}"
+                )
                 (result,) = connection.run(f"{loader.select_all_sql(table, each.indexes)} LIMIT {MAX_CHANGED_ROWS}")
                 if result.ntuples >= MAX_CHANGED_ROWS:
                     raise _too_many_changes()
@@ -237,8 +257,7 @@ class Evaluation:
 
     def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
         context, changed = self._work.context, self._changes(before)
-        if not self._work.gathered.is_restore or self._plan.resolves_conflicts:  # a restore suspends the indexes
-            found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
+        found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
         found.checks = changes.checks(context, self._plan, changed)
         found.steps = encoded_steps(context, list(changed.values()))
 
@@ -294,7 +313,7 @@ class Evaluation:
         until one of them has refused a stored row."""
         entries = self._database.entries
         runs_code = any(routines.is_checked_by_routine(entries, each.table) for each in self._plan.tables)
-        if not self._work.gathered.is_restore and not runs_code:
+        if not runs_code:
             try:
                 return self._try_to_fill(suspends=False)
             except (BadRequest, ConstraintViolation, NotSupported, TooLarge):
@@ -339,16 +358,14 @@ class Evaluation:
 
     def _resume_sql(self, skipped: str = "'{}'") -> str:
         plan, written = self._plan, [self._plan.tables[at].table for at in self._plan.written]
-        return (
-            "" if self._work.gathered.is_restore else loader.resume_rules_sql(written, plan.resolves_conflicts, skipped)
-        )
+        return loader.resume_rules_sql(written, plan.resolves_conflicts, skipped)
 
     def _session_sql(self) -> str:
         plan, work = self._plan, self._work
         session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
         script = [loader.set_clock_sql(work.gathered.values[-1], session, work.gathered.statement_us)]
         script += [effects.begin_sql(work.is_dry_run)]
-        script += [f"SET seed = {xxhash.xxh3_64_intdigest(work.seed) / 2**64}"]
+        script += [self._random_sql(), self._bodies_sql(), self._time_input_sql()]
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
@@ -360,6 +377,38 @@ class Evaluation:
         script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
         return "; ".join([*script, enter_sql(self._database, plan.times)])
+
+    def _random_sql(self) -> str:
+        """The results of random() give its seed away, so that comes from another part of the key."""
+        key = self._work.random_key
+        seed = f"SET seed = {int.from_bytes(key[:8]) / 2**64}"
+        may_repeat = self._plan.runs_code or self._plan.resolves_conflicts or self._plan.has_effects
+        return f"{seed}; CALL txstore_set_random_key('\\x{key[8:].hex()}')" if may_repeat else seed
+
+    def _bodies_sql(self) -> str:
+        """Shows a query the bodies of routines as they were written."""
+        database = self._database
+        if not database.entries.has_code or self._plan.runs_code or not _BODY_COLUMNS.search(self._plan.sql):
+            return ""
+        entries = {id: database.entry_of(id) for id, obj in database.objects().items() if obj.kind in ROUTINES}
+        bodies = {id: body for id, entry in entries.items() if entry and (body := written_body(entry.script))}
+        database.count_dead_entries(len(bodies))
+        return "" if database.connection.database else f"CALL txstore_show_bodies({as_json(bodies)})"
+
+    def _time_input_sql(self) -> str:
+        plan = self._plan
+        parameters = (value.encode() for value in self._work.gathered.values if isinstance(value, str))
+        data = chain(parameters, *self._work.rows)
+        if not may_read_relative_times(self._texts(), data, plan.runs_code):
+            return ""
+        if not all(map(types.is_built_in, plan.parameters)):  # `time_parameter` needs the built-in functions for these
+            return ""
+        self._database.count_dead_entries(1)
+        return "CALL txstore_replace_time_input()"
+
+    def _texts(self) -> list[str]:
+        """Returns the statement, and all code that it may run."""
+        return [self._plan.sql]
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement, and returns the first page of its result. The others go to files."""
@@ -415,6 +464,8 @@ class Evaluation:
             for row in returned
         ]
         result.row_count += count
+        if self._plan.reads_catalogs:
+            result.notices = [_left_out_notice(self._database, name) for name in self._database.broken][:MAX_WARNINGS]
         if work.spool is not None and next_page:
             result.next = SPOOLED + msgspec.msgpack.encode(msgspec.structs.replace(work.spool, page=next_page))
         encoded = msgspec.msgpack.encode(large_as_text(result) if work.as_json else result)
@@ -450,15 +501,19 @@ class Evaluation:
         removed = loader.parse_rows(before, table, stored.indexes, loader.ctids_in(after))
         added = loader.parse_rows(after, table, stored.indexes, loader.ctids_in(before))
         self._added += len(added)
-        if not self._work.gathered.is_restore:
-            entries, new = self._database.entries, [each.row for each in added]
-            loader.refuse_new_names(entries, table, new, loader.named_in(entries, table, gathered))
-            loader.refuse_unreadable(self._database.connection, table)
+        entries, new = self._database.entries, [each.row for each in added]
+        loader.refuse_new_names(entries, table, new, loader.named_in(entries, table, gathered))
+        loader.refuse_unreadable(self._database.connection, table)
         if table.has_hidden_key:
             loader.restore_hidden_keys(table, removed, gathered)
             loader.assign_hidden_keys(table, added, key_prefix)
             loader.keep_hidden_keys(self._database.connection, table, removed, added)
         return as_changes(stored, removed, added)
+
+
+def _left_out_notice(database: EmbeddedDatabase, name: str) -> dict[str, str]:
+    message = f"{database.describe_broken(name)}, so the catalogs and dumps leave it out"
+    return {"severity": "WARNING", "sqlstate": LEFT_OUT, "message": message}
 
 
 def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:

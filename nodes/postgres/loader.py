@@ -16,6 +16,7 @@ from nodes.postgres.database import EmbeddedDatabase
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of
+from nodes.sql.plan import IndexedTable
 from nodes.sql.routines import has_triggers
 from nodes.sql.schema import BYTEA, OBJECT_ID_TYPES, TableDef, quote
 from nodes.sql.text import identifiers_in
@@ -111,13 +112,22 @@ def copy_in(
     """Returns the statements that fill in the rows, and the data for their COPY. By default they go to the table
     itself. Otherwise `names` maps the positions of columns to their names in the table `sql_name`."""
     if names is None:
-        names = {at: table.columns[at].name for at in table.visible if not table.columns[at].is_generated}
+        names = {at: table.columns[at].name for at in table.loaded_columns}
     sql_name = sql_name or table.sql_name
     printed = [_printed(table.columns[at].type, [row[at] for row in rows]) for at in names]
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
     analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
-    return as_table(table, f"COPY {sql_name}{column_list} FROM STDIN", sql_name) + analyze, data.encode()
+    script = as_table(table, f"COPY {sql_name}{column_list} FROM STDIN", sql_name)
+    if generated := [quote_literal(name) for at, name in names.items() if table.columns[at].is_generated]:
+        toggle = f"CALL txstore_toggle_generated({quote_literal(sql_name)}, ARRAY[{', '.join(generated)}])"
+        script = f"{toggle}; {script}; {toggle}"
+    return script + analyze, data.encode()
+
+
+def changes_catalog(table: TableDef) -> bool:
+    """Returns whether `copy_in` may leave dead rows in PostgreSQL's catalogs."""
+    return table.is_materialized_view or (table.calls_routine and any(each.is_generated for each in table.columns))
 
 
 def as_table(table: TableDef, statement: str, sql_name: str = "") -> str:
@@ -168,9 +178,39 @@ def refuse_unreadable(connection: PostgresConnection, table: TableDef) -> None:
 
 
 def refuse_unstable(database: EmbeddedDatabase, table: TableDef) -> None:
-    """Raises NotSupported if loading the table's rows would give a generated column other values."""
+    """Raises NotSupported if a deferred trigger would see other values in a generated column."""
     if database.connection.is_watched and any(each.is_generated for each in table.columns):
         database.connection.run(f"CALL txstore_refuse_unstable({quote_literal(table.sql_name)})")
+
+
+def refuse_unstable_keys(
+    database: EmbeddedDatabase, tables: list[IndexedTable], times: TimeSettings, only_written: bool
+) -> None:
+    """Ends the session and its clock, so that a later statement will compute the same keys to delete the entries.
+    Raises NotSupported if the writer, who has the settings `times`, would get other ones."""
+    connection = database.connection
+    pairs = [(stored.table, index) for stored in tables for index in stored.indexes if index.calls_routine]
+    if not pairs:
+        return
+    loader_id = connection.rows("CALL txstore_transaction_id(NULL)")[0][0] if only_written else "0"
+    checksums = "; ".join([f"{_key_checksum_sql(table, index)} WHERE xmin <> '{loader_id}'" for table, index in pairs])
+    neutral = f"{time_settings_sql(STORED_TIMES)}; SET LOCAL txstore.now = ''; SET LOCAL txstore.session = ''"
+    try:
+        results = connection.run(f"{time_settings_sql(times)}; {checksums}; {neutral}; {checksums}")
+    except BadRequest as error:
+        message = f"an index whose function fails without the session ({error})"
+        raise NotSupported(f"{message}: give it a SET clause for the search path") from None
+    for (table, _), own, stored_result in zip(pairs, results, results[len(pairs) :], strict=False):
+        if own.get_value(0, 0) != stored_result.get_value(0, 0):
+            message = f"an index on {table.sql_name} whose function depends on the session, the clock or chance"
+            raise NotSupported(f"{message}: give it a SET clause for the time zone, or index a column instead")
+
+
+def _key_checksum_sql(table: TableDef, index: TableDef) -> str:
+    """The binary form of a value depends on no setting."""
+    keys = ", ".join(["ctid", *selected_items(table, [index])[1 + len(table.visible) :]])
+    checksum = f"pg_catalog.sum(pg_catalog.hashbyteaextended(pg_catalog.record_send(ROW({keys})), 0))"
+    return f"SELECT {checksum} FROM {table.sql_name}"
 
 
 @contextmanager
@@ -286,7 +326,11 @@ def keep_hidden_keys(
 def assign_hidden_keys(table: TableDef, found: list[FetchedRow], prefix: bytes) -> None:
     """Gives rows new hidden keys, which begin with `prefix`."""
     for at, each in enumerate(found):
-        each.row[table.primary_key[0]] = prefix + at.to_bytes(3, "big")
+        each.row[table.primary_key[0]] = hidden_key(prefix, at)
+
+
+def hidden_key(prefix: bytes, number: int) -> bytes:
+    return prefix + number.to_bytes(3, "big")
 
 
 # -- rows that PostgreSQL cannot take even without its rules

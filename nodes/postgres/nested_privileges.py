@@ -16,7 +16,6 @@ from nodes.sql import tree
 from nodes.sql.gather.planner import INSERT
 from nodes.sql.schema import TABLE
 from nodes.sql.tree import Node
-from txstore.errors import NotSupported
 
 
 class NestedPrivileges:
@@ -25,9 +24,10 @@ class NestedPrivileges:
     def __init__(self, database: EmbeddedDatabase, recorder: Recorder, statements: list[Node]) -> None:
         self._database, self._recorder, self._statements = database, recorder, statements
         self._roles = [recorder.planners[each] for each in recorder.plans]
+        self.refusal = ""
 
     def check(self, probed: set[str], has_timed_out: bool) -> tuple[int, set[str]]:
-        """Returns how many of the statements count, and the tables that need probes. Raises NotSupported."""
+        """Returns how many of the statements count, and the tables that need probes. May set `refusal`."""
         unproven = self._denied([(at, str(self._database.context.role_id)) for at in range(len(self._statements))])
         needed = {name for at in unproven for name in self._tables(self._statements[at]["rtable"]).values()}
         if not needed <= probed:
@@ -36,7 +36,7 @@ class NestedPrivileges:
         denied |= {at: name for at, name in unproven.items() if not self._has_known_role(at)}
         if denied and not has_timed_out:  # else the statement may not have begun, and another run follows
             name = denied[min(denied)]
-            raise NotSupported(f"an exception handler for a missing privilege on {name}: use has_table_privilege")
+            self.refusal = f"an exception handler for a missing privilege on {name}: use has_table_privilege"
         return min(denied, default=len(self._statements)), probed
 
     def _denied(self, runs: list[tuple[int, str]]) -> dict[int, str]:

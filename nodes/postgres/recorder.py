@@ -10,6 +10,9 @@ from __future__ import annotations
 
 import re
 
+import msgspec
+
+from nodes.postgres.locking import TableLockRequest
 from nodes.postgres.sandbox import PLANNED, Sandbox, is_raised_by, relations_in, utility_of
 from txstore.errors import truncate_message
 
@@ -27,6 +30,7 @@ OWN_TIMES_SQL = "SELECT " + ", ".join(
 
 _VERSION, _EVENT = "TX002", "TX004"  # see setup/40-routines.sql
 _REFUSAL = "TX005"  # see setup/10-base.sql
+_TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
@@ -49,11 +53,13 @@ class Recorder(Sandbox):
     `physical` has the queries with system columns."""
 
     def __init__(self) -> None:
-        self.plans: dict[str, dict[tuple[str, ...], None] | None] = {}
+        self.plans: dict[str, dict[tuple[str, ...], int] | None] = {}  # each with its `Scan.planning`
         self.is_last_plan_new = False
         self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
         self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
-        self._planning: dict[int, str] = {}  # roles by the length of the stack, because the planner may call code
+        # The role and the number that a probe has reported, by the length of the stack: the planner may call code.
+        self._planning: dict[int, tuple[str, int]] = {}
+        self.table_lock: TableLockRequest | None = None  # the first one whose outcome is unknown
         self.functions: set[str] = set()
         self.physical: set[str] = set()
         self.versions: list[tuple[str, str]] | None = []
@@ -101,7 +107,8 @@ class Recorder(Sandbox):
         shape = _ESTIMATE.sub("", _VALUE.sub(":constvalue 1 [ 0 ]", tree))
         self.is_last_plan_new = shape not in self.plans
         self._bytes += len(shape) if self.is_last_plan_new else 0
-        self.planners.setdefault(shape, set()).add(self._planning.pop(len(stack), ""))
+        role, planning = self._planning.pop(len(stack), ("", 0))
+        self.planners.setdefault(shape, set()).add(role)
         executions = self.plans.setdefault(shape, {})
         scans = has_scan(shape)
         self._plan_count += 1
@@ -110,7 +117,7 @@ class Recorder(Sandbox):
         if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not scans:
             self.plans[shape] = None
         elif executions is not None and (values := tuple(_VALUE.findall(tree))) not in executions:
-            executions[values] = None
+            executions[values] = planning
             self._bytes += EXECUTION_BYTES + sum(map(len, values))
 
     def _on_query(self, tree: str, stack: str) -> str:
@@ -119,14 +126,12 @@ class Recorder(Sandbox):
             self._bytes += len(tree)
         return ""
 
-    def _on_utility(self, utility: str, stack: str) -> str:
-        """LOCK TABLE adds nothing, because all that the statement reads is locked or belongs to one snapshot."""
-        return "" if utility == "LOCKSTMT" else super()._on_utility(utility, stack)
-
     def on_message(self, fields: dict[str, str]) -> None:
         stack = fields.get("where", "")
         if fields["sqlstate"] == _PROBE and is_raised_by("txstore_planner", stack):
-            self._planning[len(stack.partition("\n")[2])] = fields["message"]
+            self._planning[len(stack.partition("\n")[2])] = fields["message"], int(fields["more"])
+        elif fields["sqlstate"] == _TABLE_LOCK and is_raised_by("txstore_lock_table", stack):
+            self.table_lock = self.table_lock or msgspec.json.decode(fields["message"], type=TableLockRequest)
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
         elif fields["sqlstate"] == _REFUSAL and is_raised_by("txstore_refuse", stack):

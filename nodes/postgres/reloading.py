@@ -7,7 +7,6 @@ such an object, and no backup of it could be restored.
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from graphlib import TopologicalSorter
@@ -16,7 +15,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from nodes.postgres.connection import quote_literal
-from nodes.postgres.database import EmbeddedDatabase, drop_keyword, may_check_domains
+from nodes.postgres.database import SCRATCH_SCHEMA, EmbeddedDatabase, drop_keyword, may_check_domains
 from nodes.postgres.loader import suspend_rules_sql
 from nodes.postgres.rewriting import script_with_calls
 from nodes.sql.ddl.diff import DryRun
@@ -24,7 +23,6 @@ from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.schema import DOMAIN, INDEX, ROUTINES, TABLE, TRIGGER, VIEW, quote
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
 
-_TRIAL_SCHEMA = f"txstore_trial_{secrets.token_hex(8)}"  # no user can take this name
 # After ALTER DOMAIN … DROP CONSTRAINT, PostgreSQL fails in a savepoint unless a write has flushed its invalidations.
 _EMPTY_WRITE = "DELETE FROM pg_catalog.txstore_loaded WHERE false"
 
@@ -94,7 +92,7 @@ def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
 
 def _trial_of_table(table: PgObject) -> _Trial | None:
     """The copy has the table's name, which its expressions may use."""
-    name = f"{_TRIAL_SCHEMA}.{quote(table.short_name)}"
+    name = f"{SCRATCH_SCHEMA}.{quote(table.short_name)}"
     checks = [check.sql for check in table.checks if check.tree]
     if table.query:
         script = f"CREATE VIEW {name} AS {table.query}"
@@ -103,7 +101,7 @@ def _trial_of_table(table: PgObject) -> _Trial | None:
         script = f"CREATE TABLE {name} ({', '.join(columns + checks)})"
     else:
         return None
-    return _Trial(f"CREATE SCHEMA {_TRIAL_SCHEMA}; {script}", f"{quote_literal(name)}::regclass")
+    return _Trial(f"CREATE SCHEMA {SCRATCH_SCHEMA}; {script}", f"{quote_literal(name)}::regclass")
 
 
 def _run_trial(database: EmbeddedDatabase, id: str, obj: PgObject, trial: _Trial) -> None:

@@ -46,6 +46,7 @@ class _Record(msgspec.Struct, eq=False):
     """Describes one execution of a statement. Its plans include those of the unrecorded statements within it."""
 
     sql: str = ""
+    executed: str = ""  # the text that the run has in its place
     role: str = ""
     search_path: str = ""
     styles: str = ""
@@ -62,7 +63,7 @@ class _Record(msgspec.Struct, eq=False):
     time: int = 0
 
     def is_in(self, stack: str) -> bool:
-        frame = f'SQL statement "{self.sql}"\n'
+        frame = f'SQL statement "{self.executed}"\n'
         while frame in stack:
             stack = stack.partition(frame)[2]
             if user_frames(stack) == self.depth:
@@ -105,8 +106,10 @@ class ReplayRecorder(Recorder):
                 self._marks[int(fields["message"]) :] = [None]
                 self._bytes += _RECORD_BYTES
         elif is_raised_by("txstore_record", stack):
-            sql, role, path, styles = msgspec.json.decode(fields["message"])
-            self._running = _Record(sql, role, path, styles, user_frames(stack), self._running, time=len(self._records))
+            sql, executed, role, path, styles = msgspec.json.decode(fields["message"])
+            self._running = _Record(
+                sql, executed, role, path, styles, user_frames(stack), self._running, time=len(self._records)
+            )
             if self._is_replayed:
                 self._marks[-1] = self._running
                 self._records.append(self._running)
@@ -130,7 +133,7 @@ class ReplayRecorder(Recorder):
         record = self._innermost(stack)
         if utility == "CALLSTMT":
             record.functions |= functions_in(tree)
-        if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{record.sql}"'):
+        if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{record.executed}"'):
             record.has_variables = True
         return super().on_tree(title, tree, stack)
 

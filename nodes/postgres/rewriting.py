@@ -6,8 +6,8 @@ setup/ can replace functions, but neither keywords such as CURRENT_DATE nor lite
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from itertools import pairwise
+from collections.abc import Callable, Iterable
+from itertools import chain, pairwise
 
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.sql import text, tree
@@ -20,6 +20,9 @@ from txstore.protocol.lexer import Token, tokenize
 from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
+_RELATIVE_TIME_VALUE = re.compile(rb"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
+_CONVERTS_TEXTS = re.compile("_to_record|populate_record|xmltable", re.I)
+_TESTS_TEXTS = re.compile("pg_input_|_record_valid|json_(value|query|table)", re.I)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 _BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
 _TIME_CAST = re.compile(r"\s*::\s*(date|time(stamp)?(tz)?)\b", re.I)
@@ -34,6 +37,12 @@ _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ran
 _KEYWORDS = re.compile(
     r"\b(current_(timestamp|date|time|user|role|catalog|schema)|localtime(stamp)?|(session_)?user)\b", re.I | re.ASCII
 )
+_BEFORE_EXPRESSION = frozenset((
+    "all", "and", "assert", "between", "both", "by", "case", "default", "distinct", "else", "elseif", "elsif", "from",
+    "having", "if", "ilike", "in", "join", "like", "next", "not", "on", "or", "passing", "perform", "placing", "return",
+    "returning", "select", "symmetric", "then", "using", "value", "when", "where", "while",
+))  # fmt: skip
+_OPERATOR = re.compile(r"[-+*/<>=~!@#%^&|`?(\[,:]+")
 _FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then refuses to analyse it
 
 
@@ -68,7 +77,25 @@ def code_with_calls(code: str) -> str:
     tokens = tokenize(code) if _RELATIVE_TIMES.search(code) else []
     words = [each for each in tokens if each.text[0] == "'" and _RELATIVE_TIMES.fullmatch(each.text[1:-1])]
     edits = [(each, f"{each.text}::text") for each in words if _TIME_CAST.match(code, each.end)]
-    return script_with_calls(text.StatementText(code, DDL).edited(edits).sql)
+    if calls := _calls(code):
+        tokens = tokenize(code)
+        positions = {token.start: at for at, token in enumerate(tokens)}
+        lexemes = [*(token.text for token in tokens), ""]
+        edits += [(token, call) for token, call in calls if _is_expression(lexemes, positions[token.start])]
+    return text.StatementText(code, DDL).edited(edits).sql
+
+
+def _is_expression(lexemes: list[str], at: int) -> bool:
+    """Returns False for the name of a variable or an alias. The sandbox refuses a keyword that this misses."""
+    first = at
+    while first > 2 and lexemes[first - 1] == ",":
+        first -= 2
+    is_assigned = lexemes[at + 1] in (":", ".") or lexemes[first - 1] in ("into", "strict")
+    previous = lexemes[at - 1]
+    if previous == ")":
+        opening = max([before for before in range(at) if lexemes[before] == "("], default=0)
+        return lexemes[opening - 1] in ("on", "operator")  # as in DISTINCT ON (…)
+    return not is_assigned and (previous in _BEFORE_EXPRESSION or _OPERATOR.fullmatch(previous) is not None)
 
 
 def script_with_calls(script: str) -> str:
@@ -89,6 +116,14 @@ def script_with_keywords(script: str) -> str:
 
 def mentions_relative_time(sql: str) -> bool:
     return _RELATIVE_TIMES.search(sql) is not None
+
+
+def may_read_relative_times(texts: list[str], data: Iterable[bytes], runs_code: bool) -> bool:
+    """Returns whether a statement may convert 'now' and the like without a cast, and can have other input functions.
+    `texts` are its own and those of its routines. `data` has its parameters and its rows."""
+    if not (runs_code or _CONVERTS_TEXTS.search(texts[0])) or any(map(_TESTS_TEXTS.search, texts)):
+        return False
+    return any(map(_RELATIVE_TIME_VALUE.search, chain(map(str.encode, texts), data)))
 
 
 def mentions_keywords(sql: str) -> bool:

@@ -37,6 +37,7 @@ _RESERVED_NAME = re.compile(r' (?::funcname|:defnames) \((?:"(?:[^ \\]|\\.)*" ){
 _NAMES = {
     "VARIABLESETSTMT": "SET or RESET in a function or a DO block: use set_config, or a SET clause of the function",
     "CONSTRAINTSSETSTMT": "SET CONSTRAINTS in a function or a DO block: send it as a statement of its own",
+    "LOCKSTMT": "LOCK TABLE in an SQL function, or with comments or other statements in its text: use plain PL/pgSQL",
     "NOTIFYSTMT": "NOTIFY in dynamic SQL or in an SQL function: use pg_notify",
 }
 
@@ -54,6 +55,10 @@ def routines_in(stack: str) -> set[str]:
 def is_raised_by(function: str, stack: str) -> bool:
     """Returns whether a message comes from this function of ours. Code cannot forge the first line of a stack."""
     return stack.startswith(f"PL/pgSQL function {function}(")
+
+
+def is_raised_by_store(stack: str) -> bool:
+    return re.match(r"PL/pgSQL function txstore_\w+\(", stack) is not None
 
 
 def utility_of(tree: str) -> str:

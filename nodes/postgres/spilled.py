@@ -139,7 +139,7 @@ class SpilledEvaluation(Evaluation):
         self._connection.run("SET LOCAL enable_seqscan = off; SET LOCAL cursor_tuple_fraction = 1")
         with loader.refusing_virtual_errors([each.table for each in self._written]):
             for number, stored in enumerate(self._written):
-                self._connection.run(f"CREATE TABLE txstore_seen{number} (seen tid)")
+                self._connection.run(f"CREATE TABLE {_SECRET}seen{number} (seen tid)")
                 for deltas in self._updated_and_deleted(number, stored):
                     self._save(found, deltas)
                 for deltas in self._inserted(number, stored):
@@ -151,7 +151,7 @@ class SpilledEvaluation(Evaluation):
         for batch in self._batches(self._plan.written[number]):
             old = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM {_SECRET}old_ctids{number}")]
             new = connection.rows(f"CALL txstore_newest({quote_literal(name)}, '{' '.join(old)}')")[0][0].split()
-            connection.run(f"INSERT INTO txstore_seen{number} SELECT unnest({_array(new)})")
+            connection.run(f"INSERT INTO {_SECRET}seen{number} SELECT unnest({_array(new)})")
             sizes = dict(connection.rows(f"{_SIZES.format(name)} WHERE ctid = ANY({_array(new)})"))
             for part in _slices([int(sizes.get(ctid, 0)) for ctid in new]):
                 if all(ctid in sizes for ctid in old[part]):
@@ -161,7 +161,7 @@ class SpilledEvaluation(Evaluation):
                     yield self._compare_batch(stored, batch[part], before, new[part])
 
     def _inserted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
-        unseen = f"NOT EXISTS (SELECT FROM txstore_seen{number} AS s WHERE s.seen = t.ctid)"
+        unseen = f"NOT EXISTS (SELECT FROM {_SECRET}seen{number} AS s WHERE s.seen = t.ctid)"
         query, nothing = f"{_SIZES.format(stored.table.sql_name)} WHERE {unseen}", self._select(stored, [])
         self._connection.run(
             f"SET LOCAL enable_nestloop = off; DECLARE {_SECRET}new_ctids{number} NO SCROLL CURSOR FOR {query}"

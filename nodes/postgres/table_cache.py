@@ -240,6 +240,9 @@ class _CachedEvaluation(Evaluation):
     def _load(self, entries: list[TableDef]) -> None:
         super()._load([each for each in entries if each.kind != FOREIGN_KEY])  # each copy advances by itself
 
+    def _time_input_sql(self) -> str:
+        return ""  # its transaction is read-only
+
     def _fill(self) -> list[Result]:
         names = ", ".join([each.table.sql_name for each in self._plan.tables])
         begin = f"BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; LOCK {names} IN ACCESS SHARE MODE; SELECT"

@@ -34,6 +34,7 @@ from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementConte
 MAX_CACHED_CHARACTERS, MAX_CACHED_BYTES = 10_000, 64 << 10
 MAX_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
 
+MAX_REPORTED_ENTRIES = 10
 MAX_CONNECTIONS = 8  # of one worker, each for another database
 
 T = TypeVar("T")
@@ -45,6 +46,7 @@ class _WorkerState:
     def __init__(self) -> None:
         self.on_connected: Callable[[int, list[int]], None] = lambda pid, idle: None  # see `BackendConnected`
         self.on_maintenance: Callable[[bool], None] = lambda begins: None
+        self.on_broken: Callable[[list[tuple[int, int, str]]], None] = lambda entries: None  # see `BrokenEntries`
         self.database: EmbeddedDatabase | None = None  # the one in use
         self.database_name = ""  # without its suffix; "" stands for any free one
         self.catalogs = Catalogs()
@@ -147,6 +149,13 @@ class _WorkerState:
         database.begin_task(context)
         return database
 
+    def report_broken(self) -> None:
+        database = self.database
+        if database is not None and database.broken:
+            where = f"in the database {database.entries.database.short_name}"
+            entries = list(filter(None, map(database.entries.table, database.broken)))[:MAX_REPORTED_ENTRIES]
+            self.on_broken([(entry.id, entry.version, f"{entry.kind} {entry.sql_name} {where}") for entry in entries])
+
     def disconnect(self) -> None:
         """Closes the database that is in use."""
         self._close([key for key, each in self._open.items() if each is self.database])
@@ -176,6 +185,7 @@ def with_database(
         process.disconnect()
         return task(process.database_for(evaluator, catalog_ts, layer, context))
     finally:
+        process.report_broken()
         if process.database is not None and process.database.connection.is_bloated:
             process.disconnect()
 

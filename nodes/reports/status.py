@@ -252,7 +252,9 @@ def clock_ahead_ms(sent_ms: int, remote_ms: int, received_ms: int) -> int:
 def _node_details(response: Status | None) -> Status:
     """Returns the fields that only the node itself knows."""
     if response is None:
-        return dict.fromkeys(("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms", "postgres"))
+        return dict.fromkeys(
+            ("version", "boot", "ready", "free_bytes", "refusal", "clock_ahead_ms", "postgres", "broken_objects")
+        )
     return {
         "version": response["version"],
         "boot": response["boot"],
@@ -261,6 +263,7 @@ def _node_details(response: Status | None) -> Status:
         "refusal": response.get("refusal", ""),
         "clock_ahead_ms": response.get("clock_ahead_ms", 0),
         "postgres": response.get("postgres"),
+        "broken_objects": response.get("broken_objects", []),
     }
 
 

@@ -389,6 +389,15 @@ class Node:
     def local_metrics(self) -> list[Sample]:
         return self._metrics.collect(self.driver)
 
+    def _broken_objects(self) -> list[str]:
+        """Describes the definitions that a worker could not load, and that the catalog still has."""
+        descriptions = []
+        for (id, version), description in self._env.workers.broken_entries.items():
+            entry = self.driver.catalog.table_of(id) if self.driver else None
+            if entry is not None and entry.version == version:
+                descriptions.append(description)
+        return descriptions
+
     def local_status(self, wide: bool) -> dict[str, Any]:
         local = status.of_node(self.driver, wide) if self.driver else status.before_bootstrap()
         identity = self._bootstrapper.cluster_identity
@@ -397,6 +406,7 @@ class Node:
             "cluster_id": identity.cluster_id.hex() if identity else "",
             "version": VERSION,
             "postgres": self._env.postgres_build,
+            "broken_objects": self._broken_objects(),
             "boot": self._boot,
             "recovery_point": self.driver.recovery_points.durable_ts if self.driver else 0,
             "ready": self.driver is not None and self.driver.is_ready,

@@ -142,6 +142,7 @@ class Scan(msgspec.Struct, array_like=True):
     first_by: list[SortKey] | None = None
     row_mode: str = ""  # see `ReadContext`
     first_count: int = 1
+    planning: int = 0  # the number of its plan within a run of code, if a probe has counted these
 
 
 class TopN(msgspec.Struct, array_like=True):
@@ -278,7 +279,10 @@ class TriggerEvent(msgspec.Struct, array_like=True, frozen=True):
 
 # -- both
 
-BLOCK, CALL = "do", "call"  # two more kinds of plans
+# More kinds of plans:
+BLOCK = "do"
+CALL = "call"
+RESTORE = "restore"
 
 
 class Template(msgspec.Struct, array_like=True):
@@ -351,7 +355,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     values: list[Any]
     entries: list[tuple[str, int, int]]
     page: PageRequest | None = None
-    is_restore: bool = False  # see `Statement`
+    random_seed: str = ""
     statement_us: int = 0
     session: str = ""
     lock_timeout_ms: int = 0

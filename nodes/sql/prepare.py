@@ -15,7 +15,7 @@ from nodes.sql.literals import SplitText, as_parameter
 from nodes.sql.plan import BoundStatement, GatherPlan, PreparedRequest
 from nodes.sql.schema import TableDef
 from nodes.sql.shard_map import ShardMap
-from nodes.sql.text import style_of
+from nodes.sql.text import SAVED_ROWS, style_of
 from nodes.sql.time_budget import BudgetExceeded, length_of
 from txstore.errors import BadRequest, NotSupported, StoreError, internal_error
 from txstore.protocol import notifications
@@ -49,8 +49,8 @@ class CatalogLookup(Protocol):
 def key_of(statement: Statement) -> PlanKey:
     """Returns everything of a statement that its plan depends on."""
     in_pages = statement.in_pages or statement.page is not None
-    context = replace(statement.context, refilled="*") if statement.is_restore else statement.context
-    return statement.sql, style_of(statement.params), in_pages, statement.times, context
+    style = SAVED_ROWS if statement.is_restore and statement.params else style_of(statement.params)
+    return statement.sql, style, in_pages, statement.times, statement.context
 
 
 def has_long_values(statement: Statement) -> bool:
@@ -218,7 +218,7 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     if bound.gathered is not None:
         bound.gathered.statement_us, bound.gathered.session = statement.statement_us, statement.session
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
-        bound.gathered.is_restore = statement.is_restore
+        bound.gathered.random_seed = statement.random_seed
         if statement.writes and bound.gathered.plan.runs_code and not bound.is_explained:
             bound.reads_only = False
         bound.gathered.unused = statement.drawn

@@ -11,7 +11,19 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from nodes.sql.schema import BIGINT, ROUTINES, SCHEMA, TABLE, ColumnDef, RolesDef, TableDef
+from nodes.sql.schema import (
+    ALL_APPLICATIONS,
+    BIGINT,
+    DATABASE,
+    DOMAIN,
+    ROUTINES,
+    SCHEMA,
+    TABLE,
+    TYPE,
+    ColumnDef,
+    RolesDef,
+    TableDef,
+)
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
@@ -19,10 +31,14 @@ from txstore.protocol.roles import (
     ADMIN,
     BUILT_IN,
     DATABASE_OWNER,
+    FIRST_GROUP,
+    FIRST_USER,
     NO_GRANTS,
     ORPHAN,
     PUBLIC,
     READ_ALL,
+    READER,
+    WRITER,
     Acl,
     Grant,
     Privileges,
@@ -35,6 +51,7 @@ DENIED_WRITE = "writes"  # this detail marks the denial of a statement that also
 PUBLIC_SCHEMA = "public."
 PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/public_schema.py)
 
+_PUBLIC_DEFAULTS = {DATABASE: "CONNECT,TEMPORARY", TYPE: "USAGE", DOMAIN: "USAGE"} | dict.fromkeys(ROUTINES, "EXECUTE")
 _PUBLIC_ACL = (Grant(DATABASE_OWNER, DATABASE_OWNER, "USAGE,CREATE"), Grant(PUBLIC, DATABASE_OWNER, "USAGE"))
 _PUBLIC = TableDef(
     0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=SCHEMA, short_name="public", sql_name="public",
@@ -110,6 +127,39 @@ class Roles:
         own = [Privileges(table.privileges.owner, acls.get(table.columns[at].name, ())) for at in columns]
         has_columns = all(self.holds(role, "SELECT", replace(table, privileges=each), database) for each in own)
         return has_columns or self.holds(role, "SELECT", table, database)
+
+    def users_losing(self, old: Privileges, new: Privileges) -> set[int]:
+        """Returns the numbers of the users who may lose a privilege by this change, and perhaps ALL_APPLICATIONS."""
+        grantees = {grantee for grantee, _, _ in _rights(old) - _rights(new)}
+        if old.owner != new.owner:
+            grantees.add(old.owner)
+        users = set()
+        for role in self.by_id if grantees else ():
+            if self.is_member(role, new.owner) or grantees.isdisjoint([PUBLIC, *self.of(role)]):
+                continue
+            if role in (READER, WRITER):
+                users.add(ALL_APPLICATIONS)
+            elif FIRST_USER < role < FIRST_GROUP:
+                users.add(role - FIRST_USER)
+        return users
+
+
+def with_default_acl(entry: TableDef) -> Privileges:
+    """Writes out what PUBLIC may do with an entry that has no grants."""
+    privileges = entry.privileges
+    if privileges.acl is not None or entry.kind not in _PUBLIC_DEFAULTS:
+        return privileges
+    return replace(privileges, acl=(Grant(PUBLIC, privileges.owner, _PUBLIC_DEFAULTS[entry.kind]),))
+
+
+def _rights(privileges: Privileges) -> set[tuple[int, str, str]]:
+    """Returns each grantee with a column, or "" for the whole object, and with a privilege or a grant option."""
+    rights = set()
+    for column, acl in [("", privileges.acl or ()), *privileges.columns]:
+        for grant in acl:
+            options = [f"GRANT {name}" for name in grant.grantable.split(",") if name]
+            rights |= {(grant.grantee, column, name) for name in grant.privileges.split(",") + options}
+    return rights
 
 
 def public_schema(lookup: Callable[[str], TableDef | None], namespace: str) -> TableDef:

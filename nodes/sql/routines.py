@@ -16,6 +16,7 @@ from txstore.protocol.lexer import name, tokenize
 
 _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_violation", "foreign_key_violation",
              "exclusion_violation"}  # fmt: skip
+_CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_prerequisite_state"}
 _OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
@@ -94,3 +95,8 @@ def may_catch_violations(entries: Catalog, code: str) -> bool:
         return False
     called = closure(entries.mentioned(names), lambda each: named_by(entries, each))
     return any(_WRITING & names_in(each) for each in [code, *[e.script for e in called if e.kind in ROUTINES]])
+
+
+def may_catch_lock_errors(code: str) -> bool:
+    names = names_in(code)
+    return "exception" in names and not names.isdisjoint(_CATCHING_LOCKS)

@@ -28,6 +28,7 @@ ROUTINES, TRIGGER = ("function", "procedure", "aggregate"), "trigger"
 EXTENSION, COLLATION = "extension", "collation"
 SEARCH_CONFIGURATION, SEARCH_DICTIONARY = "text search configuration", "text search dictionary"
 IMPLICIT_KINDS = (EXTENSION, SEARCH_CONFIGURATION, SEARCH_DICTIONARY)  # a statement can use these without their names
+_KIND_SUFFIXES = tuple([f" ({kind})" for kind in (*IMPLICIT_KINDS, COLLATION)])  # see `catalog.name_in_catalog`
 DATABASE, ROLE = "database", "role"
 SHARED_KINDS = (DATABASE, ROLE)  # these belong to the cluster, and every database sees them
 OBJECT_ID_TYPES = "reg(class|type|namespace|collation|config|dictionary|proc|procedure)"  # their values name entries
@@ -141,8 +142,8 @@ class ForeignKeyDef(msgspec.Struct, array_like=True, frozen=True, tag="foreign k
 
 
 class SequenceDef(msgspec.Struct, array_like=True, frozen=True, tag="sequence"):
-    """Describes a sequence. `first` and `is_called` are its state until its row exists (sequences.py). A node takes
-    `cache` values at a time."""
+    """Describes a sequence. `first` and `is_called` are its state until its row exists (sequences.py).
+    `cache` has no effect."""
 
     first: int
     increment: int
@@ -274,6 +275,12 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
         return [at for at, column in enumerate(self.columns) if not column.is_hidden]
 
     @property
+    def loaded_columns(self) -> list[int]:
+        """Leaves out the generated columns, if PostgreSQL can compute these again without the code of a user."""
+        keeps_generated = self.calls_routine
+        return [at for at in self.visible if keeps_generated or not self.columns[at].is_generated]
+
+    @property
     def is_materialized_view(self) -> bool:
         return isinstance(self.detail, MaterializedViewDef)
 
@@ -285,6 +292,11 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def is_stored_index(self) -> bool:
         """Returns whether this is an index with rows of its own. That of a table's own key has none."""
         return isinstance(self.detail, IndexDef) and bool(self.detail.keys)
+
+    @property
+    def calls_routine(self) -> bool:
+        """Returns whether an expression of its own may call a routine. The names of these end with their arguments."""
+        return any(name.endswith(")") and not name.endswith(_KIND_SUFFIXES) for name in self.depends_on)
 
     @property
     def may_have_orphans(self) -> bool:
@@ -431,6 +443,9 @@ class FeedScan(msgspec.Struct, array_like=True, frozen=True):
     identity: list[int] = []
 
 
+ALL_APPLICATIONS = -1  # among `preempted_users`; the id of a transaction does not tell the role of an application
+
+
 class Fragment(msgspec.Struct, array_like=True):
     """A fragment is the part of a bound statement that one shard runs."""
 
@@ -455,6 +470,7 @@ class Fragment(msgspec.Struct, array_like=True):
     spills_ddl: bool = False  # the `ddl` takes effect for the transaction's next step, and not only at its commit
     absent: tuple[str, ...] = ()  # the plan is stale if an entry has one of these names
     needs_rows: bool = False  # on an empty table it does nothing and returns nothing, so a shard may skip it
+    preempted_users: tuple[int, ...] = ()  # it takes privileges from them, so it waits only briefly for their locks
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

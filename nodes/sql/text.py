@@ -18,8 +18,10 @@ from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tok
 from txstore.protocol.requests import Params
 
 MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
-NUMBERED, QUESTION_MARKS, NAMED = range(3)
-QUERY, CONSTRAINTS = "query", "constraints"
+NUMBERED, QUESTION_MARKS, NAMED, SAVED_ROWS = range(4)  # the styles of parameters; only a restore has the last
+QUERY = "query"
+CONSTRAINTS = "constraints"
+LOCK_TABLE = "lock"
 
 _WORD = re.compile(r"[\w$\x80-\U0010ffff]++")
 _QUOTED_NAME = re.compile(r'"((?:[^"]|"")++)"?')
@@ -218,6 +220,8 @@ def _kind(tokens: list[Token], is_explained: bool) -> str:
         return DDL
     if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS
+    if head[0] == "lock" and not is_explained:
+        return LOCK_TABLE
     if head[0] in ("do", "call") and not is_explained:
         return QUERY
     if command := command_name(head):

@@ -13,11 +13,14 @@ Many users could keep all workers busy with tasks that are not yet known to be l
 *foreground* tasks run at once, and they count as long sooner. Interactive flows have their own quota. A new worker is
 slow until PostgreSQL has filled its caches, so one warm worker is reserved for interactive flows.
 
+An application has only one user, so its few slow statements must not stop its other ones. A long task that is *slow*
+leaves its place in the flow to the next one. If its flow has enough slow tasks already, it is stopped and waits.
+
 Continuous backups and splits have flows that never go to the background, because they must keep up with the commits.
 
 *Invariants*: `callback` is called exactly once, after `submit` has returned, unless the task is cancelled first. A flow
-has at most MAX_PER_FLOW workers. At most MAX_LONG long tasks run, so short ones never wait for their end. A task is
-started at most twice.
+runs at most MAX_SLOW_PER_FLOW slow tasks and MAX_PER_FLOW others. At most MAX_LONG long tasks run, so short ones never
+wait for their end. A task is started at most twice.
 """
 
 from __future__ import annotations
@@ -38,7 +41,16 @@ from nodes.fairness import HEAVY_S, WorkerUsage
 from nodes.storage.sqlite.split import CopySlots
 from nodes.workers.fork_server import ForkServer
 from nodes.workers.priority import EXITED, SLEEPING, PostgresBackend, ProcessHandle
-from nodes.workers.tasks import BackendConnected, Maintenance, TaskResult, WorkerReady, WorkerTask, replies, task_frame
+from nodes.workers.tasks import (
+    BackendConnected,
+    BrokenEntries,
+    Maintenance,
+    TaskResult,
+    WorkerReady,
+    WorkerTask,
+    replies,
+    task_frame,
+)
 from txstore.errors import StoreError, TooLarge, TooManyRequests, Unavailable
 from txstore.protocol.applications import limit_of
 from txstore.protocol.frames import MAX_NODE_BYTES, FrameDecoder, FrameError
@@ -50,6 +62,7 @@ MAX_FOREGROUND = max(1, (os.cpu_count() or 1) // 2)  # under contention; interac
 SCHED_IDLE_THRESHOLD = 5  # this many busy background workers would delay the node even at the lowest priority
 CONTENTION_USERS = 3  # the pool is contended if this many users have tasks
 MAX_PER_FLOW = 2
+MAX_SLOW_PER_FLOW = 3
 MAX_WAITING = 64  # queued tasks per flow; user 0, a program with the cluster secret, has no limit
 RETRY_DELAY_S = 0.1  # the pause after a worker failed to start
 IDLE_TIMEOUT_S = 30.0  # workers that are idle for this long exit, except the last one with normal priority
@@ -57,6 +70,7 @@ SCHED_IDLE_TIMEOUT_S = 0.5  # a SCHED_IDLE worker exits sooner, because it would
 LONG_CPU_S = 0.25  # after this much CPU time, a task loses its priority, and is charged all the time that it takes
 CONTENDED_LONG_CPU_S = 0.04  # the same under contention, while a light flow has no worker
 LONG_SLEEP_S = 2.0  # a task is long too if it sleeps for this long
+SLOW_S = 2.0  # a long task is slow after this much time, or once it was stopped
 POLL_INTERVAL_S = 0.05  # how often a busy worker's CPU time is read
 GRACE_S = 0.25  # the time that an abandoned task still gets, because a new worker costs more than most tasks
 # This much CPU time of a task is not charged to its user:
@@ -82,7 +96,7 @@ class QueueKey(NamedTuple):
 class PendingTask:
     """Tracks a queued or running task. `result_type` is the type of its result."""
 
-    __slots__ = ("callback", "flow", "is_done", "is_long", "result_type", "task", "timer", "worker")
+    __slots__ = ("callback", "flow", "is_done", "is_long", "is_slow", "result_type", "task", "timer", "worker")
 
     def __init__(self, task: WorkerTask, result_type: Any, user: int, callback: WorkCallback) -> None:
         self.task = task
@@ -91,7 +105,9 @@ class PendingTask:
         self.callback = callback
         self.worker: Worker | None = None
         self.timer: asyncio.TimerHandle | None = None
-        self.is_long = self.is_done = False
+        self.is_long = False
+        self.is_slow = False
+        self.is_done = False
 
     def end(self, value: Any, error: StoreError | None) -> None:
         if not self.is_done:
@@ -152,6 +168,8 @@ class Worker(asyncio.Protocol):
                 if not reply.begins:
                     self.cpu_s()
                 self._is_in_maintenance = reply.begins
+            elif isinstance(reply, BrokenEntries):
+                self._pool.broken_entries |= {(id, version): text for id, version, text in reply.entries}
             elif not self._is_stopped:
                 self._pool.on_result(self, reply)
 
@@ -237,6 +255,7 @@ class WorkerPool:
     """Manages all workers of a node, and has `fork_server` fork them on demand."""
 
     def __init__(self, fork_server: ForkServer, loop: asyncio.AbstractEventLoop) -> None:
+        self.broken_entries: dict[tuple[int, int], str] = {}  # by id and version; see `BrokenEntries`
         self._fork_server = fork_server
         self._loop = loop
         self._workers: set[Worker] = set()
@@ -301,7 +320,7 @@ class WorkerPool:
     def _next(self) -> tuple[QueueKey, Worker] | None:
         """Returns the queue whose turn it is, and an idle worker for it."""
         value: tuple[QueueKey, Worker] | None = None
-        best_rank = (MAX_PER_FLOW, 0.0)
+        best_rank = (MAX_WORKERS, 0.0)
         for queue, tasks in list(self._waiting.items()):
             while tasks and tasks[0].is_done:
                 tasks.popleft()
@@ -315,15 +334,22 @@ class WorkerPool:
 
     def _count_startable(self, queue: QueueKey) -> int:
         """Returns how many of the queue's tasks may start now, if there are workers."""
-        count = min(len(self._waiting[queue]), MAX_PER_FLOW - self._busy.get(queue.flow, 0))
+        waiting = len(self._waiting[queue])
+        busy = self._busy.get(queue.flow, 0)
+        slow = self._count_slow(queue.flow) if busy else 0
         if queue.is_long:
-            return min(count, MAX_LONG - self._count_long())
+            return min(waiting, MAX_SLOW_PER_FLOW - slow, MAX_LONG - self._count_long())
+        count = min(waiting, MAX_PER_FLOW - (busy - slow))
         if not self._is_contended or self._needs_background(queue) or queue.flow.must_keep_up:
             return count
         flows = [each.foreground_flow for each in self._workers if each.foreground_flow is not None]
         is_interactive = self._usage.is_interactive(queue.flow)
         running = sum(self._usage.is_interactive(it) == is_interactive for it in flows)
         return max(0, min(count, MAX_FOREGROUND - running))
+
+    def _count_slow(self, flow: Flow) -> int:
+        tasks = [worker.pending for worker in self._workers]
+        return sum(task is not None and task.is_slow and task.flow == flow for task in tasks)
 
     def _count_long(self) -> int:
         return sum(each.pending is not None and each.pending.is_long for each in self._workers)
@@ -392,10 +418,14 @@ class WorkerPool:
             pending.is_long = True
             self._unreserve(worker)
             if self._count_long() > MAX_LONG:
-                self._kill(worker, pending)
-                self._waiting.setdefault(QueueKey(pending.flow, True), deque()).append(pending)
+                self._postpone(worker, pending)
                 return
             worker.is_background = True
+        becomes_slow = pending.is_long and not pending.is_slow and self._loop.time() - worker.since > SLOW_S
+        if becomes_slow and self._count_slow(pending.flow) >= MAX_SLOW_PER_FLOW:
+            self._postpone(worker, pending)
+            return
+        pending.is_slow |= becomes_slow
         worker.apply_priority()
         if (
             worker.is_background
@@ -403,8 +433,13 @@ class WorkerPool:
         ):
             worker.set_sched_idle()
         worker.timer = self._loop.call_later(POLL_INTERVAL_S, self._poll_worker, worker)
-        if was_foreground and worker.foreground_flow is None:
+        if becomes_slow or (was_foreground and worker.foreground_flow is None):
             self._dispatch()
+
+    def _postpone(self, worker: Worker, pending: PendingTask) -> None:
+        self._kill(worker, pending)
+        pending.is_slow = True
+        self._waiting.setdefault(QueueKey(pending.flow, True), deque()).append(pending)
 
     def _is_long(self, worker: Worker) -> bool:
         cpu_s = worker.cpu_s()

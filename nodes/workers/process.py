@@ -17,7 +17,16 @@ import msgspec
 from nodes.postgres.worker import process
 from nodes.resources import GcTrigger
 from nodes.storage.sqlite.view import StoreView
-from nodes.workers.tasks import BackendConnected, Maintenance, TaskResult, WorkerReady, WorkerTask, replies, tasks
+from nodes.workers.tasks import (
+    BackendConnected,
+    BrokenEntries,
+    Maintenance,
+    TaskResult,
+    WorkerReady,
+    WorkerTask,
+    replies,
+    tasks,
+)
 from txstore.errors import ReplicaStopped, StoreDamaged, StoreError, TooLarge, Unavailable, internal_error
 from txstore.protocol.frames import MAX_NODE_BYTES, encode_frame
 
@@ -36,7 +45,7 @@ def serve(channel: socket.socket) -> None:
     gc.set_threshold(GC_THRESHOLD)
     runner = TaskRunner()
 
-    def send(reply: WorkerReady | BackendConnected | Maintenance | TaskResult) -> None:
+    def send(reply: WorkerReady | BackendConnected | Maintenance | BrokenEntries | TaskResult) -> None:
         try:
             channel.sendall(encode_frame(replies.encode(reply)))
         except ConnectionError:
@@ -44,6 +53,7 @@ def serve(channel: socket.socket) -> None:
 
     process.on_connected = lambda pid, idle: send(BackendConnected(pid, idle))
     process.on_maintenance = lambda begins: send(Maintenance(begins))
+    process.on_broken = lambda entries: send(BrokenEntries(entries))
     send(WorkerReady(os.getpid()))
     garbage = GcTrigger()  # planning leaves few cycles, but large ones
     while (body := _read_frame(channel)) is not None:

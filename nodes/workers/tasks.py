@@ -14,6 +14,7 @@ from nodes.core.work import Evaluate, ReadRows
 from nodes.postgres import ddl, evaluation
 from nodes.postgres.code import EvaluateCode
 from nodes.postgres.exclusion import CheckExclusion
+from nodes.postgres.restoring import RestoreRows
 from nodes.postgres.spilled import EvaluateSpilled
 from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.postgres.temp_files import DeleteTempFiles, ReadTempFile, WriteTempFile
@@ -98,7 +99,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
         | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
-        | CopySlots
+        | CopySlots | RestoreRows
     )  # fmt: skip
 
 
@@ -121,6 +122,12 @@ class Maintenance(msgspec.Struct, array_like=True, tag="maintenance"):
     begins: bool
 
 
+class BrokenEntries(msgspec.Struct, array_like=True, tag="broken"):
+    """A worker reports the id, the version and a description of each entry that it could not load."""
+
+    entries: list[tuple[int, int, str]]
+
+
 NO_RESULT = msgspec.Raw(msgspec.msgpack.encode(None))
 
 
@@ -133,7 +140,7 @@ class TaskResult(msgspec.Struct, array_like=True, tag="answer"):
 
 
 tasks: Codec[Any] = Codec(WorkerTask)
-replies: Codec[Any] = Codec(WorkerReady | BackendConnected | Maintenance | TaskResult)
+replies: Codec[Any] = Codec(WorkerReady | BackendConnected | Maintenance | BrokenEntries | TaskResult)
 
 
 def task_frame(task: WorkerTask) -> bytes:

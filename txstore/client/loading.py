@@ -44,7 +44,6 @@ class LoadBatch(NamedTuple):
     texts: list[str]
     records: list[Record]
     serial_columns: Collection[str] = ()
-    is_restore: bool = False
 
     def statements(self) -> list[Statement]:
         rows = serial_columns = b"[%b]" % b",".join([record.text for record in self.records])
@@ -52,10 +51,7 @@ class LoadBatch(NamedTuple):
             serial_columns = json.encode(
                 [{name: row.get(name) for name in self.serial_columns} for row in _decode_rows(rows)]
             )
-        return [
-            Statement(text, [(serial_columns if at else rows).decode()], is_restore=self.is_restore)
-            for at, text in enumerate(self.texts)
-        ]
+        return [Statement(text, [(serial_columns if at else rows).decode()]) for at, text in enumerate(self.texts)]
 
 
 def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows: int) -> Iterator[LoadBatch]:
@@ -111,7 +107,7 @@ async def locate_bad_row(error: StoreError, batch: LoadBatch, txn: AsyncTransact
             left = batch.records
             while left:
                 half = left[: (len(left) + 1) // 2]
-                failure = await _try_batch(LoadBatch(batch.texts[:1], half, is_restore=batch.is_restore), txn)
+                failure = await _try_batch(LoadBatch(batch.texts[:1], half), txn)
                 if failure is not None and len(half) == 1:
                     detail = {**failure.info.detail, "line": half[0].line}
                     return StoreError.of(replace(failure.info, transaction=error.info.transaction, detail=detail))
@@ -211,13 +207,12 @@ class BulkMixin(ABC):
         progress: Progress | None = None,
         timeout: float | None = None,
         idempotency_key: str | UUID = "",
-        is_restore: bool = False,
     ) -> int:
         """Inserts the rows of a file, or dicts, in batches, and returns their number with the `skip` first ones, which
         it leaves out. `progress` gets that number after each batch. With `batch_rows=0`, all rows commit together.
 
         The `info.detail` of an error has the `line` at fault if there is one. To continue, pass its `committed_rows` as
-        `skip`, and its `key` as `idempotency_key`. Only a restore may set `is_restore` (see `Statement`).
+        `skip`, and its `key` as `idempotency_key`.
         """
         if skip < 0 or batch_rows < 0:
             raise BadRequest("`skip` and `batch_rows` must not be negative; nothing was asked")
@@ -227,9 +222,7 @@ class BulkMixin(ABC):
                 layout, _ = await self._layout(table, timeout)
                 load_ts = 0
                 for batch in batches(layout, records, skip, batch_rows):
-                    reply = await self._commit(
-                        batch._replace(is_restore=is_restore), batch_key(key, committed), load_ts, timeout
-                    )
+                    reply = await self._commit(batch, batch_key(key, committed), load_ts, timeout)
                     load_ts = load_ts or reply.commit_ts
                     committed += len(batch.records)
                     if progress is not None:

@@ -30,7 +30,7 @@ from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds, s
 from txstore.errors import DID_NOT_HAPPEN, LOCK_TIMED_OUT, UNKNOWN, KeyReused, OutcomeUnknown, StoreError, Unavailable
 from txstore.protocol.classifier import is_plain_select
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ExecuteResponse
-from txstore.protocol.requests import COMMITTED, IN_PAGES, RETRY_NOW, WRITES, Reply, Request
+from txstore.protocol.requests import COMMITTED, IN_PAGES, RETRY_NOW, WRITES, Reply, Request, as_writes
 
 RESERVE_S = 1.0
 RESERVE_SHARE = 0.2
@@ -68,19 +68,19 @@ class Submission:
                     statements = [replace(each, in_pages=True) for each in self._request.statements]
                     self._request = replace(self._request, statements=statements)
                     continue
-                if error.info.detail.get(WRITES) and self._become_write():
+                if error.info.detail.get(WRITES) and self._become_write(error):
                     continue
                 self._rotates |= isinstance(error, Unavailable)  # the gateway may be the cause
                 left = self._begin_by.left() - MIN_ATTEMPT_S
                 if not may_retry(error, left) or not await backoff.pause(left):
                     return await self._give_up(error)
 
-    def _become_write(self) -> bool:
+    def _become_write(self, error: StoreError) -> bool:
         """Returns False if the caller has asked for a read. The SQL server sends its statements again itself."""
         request, first = self._request, self._request.statements[0]
         if request.read_only or first.writes or first.as_text:
             return False
-        self._request = replace(request, statements=[replace(each, writes=True) for each in request.statements])
+        self._request = replace(request, statements=as_writes(request.statements, error.info))
         self._read_only = request.read_only
         return True
 

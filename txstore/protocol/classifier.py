@@ -143,7 +143,8 @@ def command_name(tokens: list[str]) -> str:
 
 
 def is_supported_ddl(tokens: list[str]) -> bool:
-    return _SUPPORTED_DDL.match(" ".join(tokens[:8]) + " ") is not None
+    words = ['"' if token[0] == '"' else token for token in tokens[:8]]  # a quoted name may have spaces
+    return _SUPPORTED_DDL.match(" ".join(words) + " ") is not None
 
 
 def locks_rows(tokens: list[str]) -> bool:

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from txstore.errors import ErrorInfo
 from txstore.protocol import namespaces
 from txstore.protocol.effects import Effect
 from txstore.protocol.roles import ADMIN, NO_GRANTS, Privileges
@@ -29,6 +30,9 @@ IN_PAGES = "in_pages"  # this detail of an error asks the client to send its sta
 ASK_FOR_PAGES = "ask_for_pages"  # this one asks it to send a statement that `may_spool` again with a `page`
 RETRY_NOW = "retry_now"  # this one asks it to retry without a pause, with the priority that the error carries
 WRITES = "needs_write"  # this one says that a function of a SELECT writes or locks, which needs `Statement.writes`
+RANDOM_SEED = (
+    "random_seed"  # a statement that must be sent again passes this one on, and so gets the same random values
+)
 NOTICES = "notices"  # this one has the `Result.notices` before the error
 MAX_TIMEOUT_MS = 24 * 86_400_000  # stands for no timeout, and still fits the 31 bits that poll(2) takes
 MAX_STALENESS_MS = 3_600_000
@@ -66,6 +70,7 @@ END_OF_SHARD = b"\0"
 SPOOLED = b"\1"  # begins the cursor of a result that a node keeps on disk; asking for 0 rows deletes that
 FIRST_EXTENSION_TYPE_ID = 2_147_480_000
 TYPE_BY_ID = "txstore_type_"  # followed by its id, this names a type of a user in a query, even after a rename
+LEFT_OUT = "01X01"  # the sqlstate of the warning that the catalogs lack an object
 FIRST_TYPE_ID = 1 << 30
 
 
@@ -95,7 +100,7 @@ class StatementContext(msgspec.Struct, frozen=True, omit_defaults=True, cache_ha
     checks_bodies: bool = True  # the setting check_function_bodies
     thresholds: tuple[tuple[str, str], ...] = ()  # those of TRIGRAM_THRESHOLDS that the session has changed
     temp_schema: str = ""  # that of the SQL session, which is also on the search path (temporary.py)
-    refilled: str = ""  # the statement may write the materialized view with this SQL name; "*" stands for all
+    refilled: str = ""  # the statement may write the materialized view with this SQL name
     role: str = ""  # as after SET ROLE
     role_id: int = ADMIN  # the node sets this and the next one
     session_role_id: int = ADMIN
@@ -154,6 +159,14 @@ class Statement(msgspec.Struct, array_like=True):
     drawn: dict[int, tuple[int, bool, int]] | None = None  # see DRAWN in effects.py
     writes: bool = False  # a SELECT with functions of users counts as a write
     fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
+    random_seed: str = ""  # see RANDOM_SEED
+
+
+def as_writes(statements: list[Statement], error: ErrorInfo) -> list[Statement]:
+    """Returns what to send after an error with the detail WRITES."""
+    writes = [msgspec.structs.replace(statement, writes=True) for statement in statements]
+    writes[max(0, error.statement)].random_seed = error.detail.get(RANDOM_SEED, "")
+    return writes
 
 
 class Request(msgspec.Struct, array_like=True):

@@ -11,6 +11,7 @@ import msgspec
 from txstore.protocol.requests import SchemaObject
 
 CATALOG_SHARD = "s0"
+RESTORE_ROWS = "RESTORE ROWS OF "  # the name of a table follows; its only parameter has `SavedRows`
 
 
 class VersionScan(msgspec.Struct, array_like=True, frozen=True):
@@ -41,7 +42,10 @@ class StoredColumn(msgspec.Struct, array_like=True, frozen=True):
 class DefinitionVersion(msgspec.Struct, array_like=True, frozen=True):
     """Defines or drops an object at `ts`. `columns` are those that a restore writes. A sequence has its last value and
     whether that was used, whose missing values count until it has a row. A schema change is still filling an object
-    that `is_staged`."""
+    that `is_staged`.
+
+    An index has a column only if its rows are saved, because it calls a routine. Each of these has the `key` of the
+    indexed row and then its own encoded keys, all in hexadecimal."""
 
     ts: int
     object: SchemaObject
@@ -68,3 +72,12 @@ class VersionsPage(msgspec.Struct, array_like=True):
     rows: list[RowVersion] = []
     next: bytes = b""
     successors: list[str] = []
+
+
+class SavedRows(msgspec.Struct, array_like=True):
+    """A restore sends these `rows`. `index_keys` has each row's keys in the indexes with these names, or [] if a
+    partial index leaves it out."""
+
+    columns: list[str]
+    rows: list[list[str | None]]
+    index_keys: dict[str, list[list[bytes]]] = {}

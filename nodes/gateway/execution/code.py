@@ -17,21 +17,22 @@ from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.access import NO_OP, LockingAccess
 from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.gathering import GROWTH, MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
 from nodes.gateway.execution.shard_reads import Fetched
 from nodes.postgres.code import CodeResult, Discovery, EvaluateCode
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.locking import ACCESS_SHARE, TableLockRequest
 from nodes.postgres.replay import Replayed
 from nodes.postgres.spilled import EvaluateSpilled
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
 from nodes.sql.plan import BLOCK, TriggerEvent
-from nodes.sql.schema import SKIP_LOCKED
-from txstore.errors import BadRequest, TooLarge
+from nodes.sql.schema import NOWAIT, SKIP_LOCKED, RowLocks
+from txstore.errors import BadRequest, LockNotAvailable, TooLarge
 from txstore.protocol.effects import DEFERS, NEXTVAL, NOTIFY, SETVAL, WROTE_ROWS, Effect
-from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, WRITES
+from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, RANDOM_SEED, WRITES
 from txstore.protocol.roles import ADMIN
 
 FIRST_TIMEOUT_MS = 1_000
@@ -56,6 +57,7 @@ class CodeExecutor(SpillingExecutor):
         if self._plan.context.role_id != ADMIN:  # EXPLAIN must not count the rows that only a function's owner may read
             self._reads.log = None
         self.replay: list[Replayed] = []
+        self._lock_timeout_ms = access.session.lock_timeout_ms if isinstance(access, LockingAccess) else 0
         self._known: set[bytes] = set()  # `Discovery.known` before the last run
         self._peeked: dict[int, list[bytes]] = {}  # the rows that SKIP LOCKED could choose in the last run
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all
@@ -77,6 +79,7 @@ class CodeExecutor(SpillingExecutor):
                             del footprints[next(iter(footprints))]
                     return await self._finish(run)
         finally:
+            self._limit_lock_waits(0)
             if self._is_spilled:
                 self._gateway.spool.delete(self._directory)
 
@@ -119,10 +122,17 @@ class CodeExecutor(SpillingExecutor):
         """Values of sequences are taken last, so that a run on too few rows uses up none."""
         found, discovery = run.found, self._discovery
         self._require_writing(run.writes_at_once)
+        self._limit_lock_waits(run.lock_timeout_ms)
         if await self._read_more(run) or not run.is_complete:
+            return True
+        if run.table_lock is not None:
+            discovery.table_locks[run.table_lock.key] = await self._lock_table(run.table_lock)
             return True
         if run.has_timed_out:
             discovery.timeout_ms = min(discovery.timeout_ms * GROWTH**2, MAX_TIMEOUT_MS)
+            # The code may be trying a lock in a loop.
+            discovery.table_locks = {key: True for key, is_granted in discovery.table_locks.items() if is_granted}
+            self._forget_lock_errors()
             return True
         if found.error is not None and is_overflow(found.error) and not self._is_spilled:
             self._is_spilled = True
@@ -139,7 +149,7 @@ class CodeExecutor(SpillingExecutor):
     def _require_writing(self, writes: bool) -> None:
         if writes and self._bound.reads_only and not self._bound.is_explained:
             message = "cannot write or lock rows in a read-only transaction"
-            raise BadRequest(message, sqlstate="25006", detail={WRITES: True})
+            raise BadRequest(message, sqlstate="25006", detail={WRITES: True, RANDOM_SEED: self._gathered.random_seed})
 
     def _end_peeking(self) -> bool:
         """Returns whether SKIP LOCKED needs another run: with all free rows, or with only those that it has locked."""
@@ -172,6 +182,53 @@ class CodeExecutor(SpillingExecutor):
         found.result = extended(found.result, run.notices, []) if run.notices else found.result
         return found
 
+    # -- locks
+
+    def _limit_lock_waits(self, timeout_ms: int) -> None:
+        """0 stands for the timeout of the statement."""
+        if isinstance(access := self._reads.access, LockingAccess):
+            access.session.lock_timeout_ms = timeout_ms or self._lock_timeout_ms
+
+    async def _lock_table(self, request: TableLockRequest) -> bool:
+        """Returns whether it is granted. One shard comes first, so that two requests do not each get a part."""
+        self._require_writing(request.mode != ACCESS_SHARE)
+        access = self._reads.access
+        table = request.table
+        if table is None or self._bound.is_explained or not isinstance(access, LockingAccess):
+            return True  # a snapshot keeps its tables without a lock
+        lock = request.lock_on(table)
+        fragment = replace(NO_OP, tables=[(table.id, table.version)], locks=[lock])
+        fragment.rows = RowLocks(lock.mode, NOWAIT, 0) if request.is_nowait else None
+        shards = self._gateway.host.shards.names
+        try:
+            for names in filter(None, [shards[:1], shards[1:]]):
+                await access.run({name: [fragment] for name in names}, self._reads.deadline)
+        except LockNotAvailable:
+            if not request.is_nowait:
+                raise
+            return False
+        return True
+
+    def _pass_lock_error(self, run: CodeResult, planning: int, error: LockNotAvailable) -> None:
+        """Has the next run raise the error in the statement with this `Scan.planning`, or first number its plans."""
+        discovery = self._discovery
+        tables = {self._plan.tables[scan.table].table.name for scan in self._plan.scans}
+        is_numbered = discovery.lock_errors is not None and tables <= discovery.probed
+        if not run.may_catch_lock_errors or (is_numbered and not planning):
+            raise error
+        if planning and run.is_complete and not self._has_new_rows:
+            discovery.lock_errors = {**(discovery.lock_errors or {}), planning: error.info.message}
+        else:
+            discovery.lock_errors = {}
+            discovery.probed |= tables
+        discovery.known = self._known
+        self._reads.start_over()
+
+    def _forget_lock_errors(self) -> None:
+        """Call it if the next run may take another way, and so number other plans."""
+        if self._discovery.lock_errors:
+            self._discovery.lock_errors.clear()
+
     # -- reading
 
     async def _read_more(self, run: CodeResult) -> bool:
@@ -180,20 +237,31 @@ class CodeExecutor(SpillingExecutor):
         if run.chosen and not await self._lock_peeked(run.chosen):
             self._discovery.known = self._known
             return True
+        for planning in sorted({scan.planning for scan in self._plan.scans}):
+            try:
+                await self._read_scans_of(planning)
+            except LockNotAvailable as error:
+                self._pass_lock_error(run, planning, error)
+                return True
         self._known = self._discovery.known
-        found: dict[int, Fetched] = {}
-        for scans in self._plan.rounds:
-            plans = [await self._read_plan(at, found) for at in scans]
-            for at, fetched in zip(scans, await self._add_rows(plans), strict=True):
-                if fetched is not None:
-                    found[at] = fetched
-                    self._add_peeked(at, fetched)
         await self._add_rows(run.found.dependent_reads)
         for id in run.found.needed_tables:
             await self._spill_whole(self._position(id))
         self._narrow_runs += int(self._has_new_rows)
         self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
+        if self._has_new_rows or not run.is_complete:
+            self._forget_lock_errors()
         return self._has_new_rows or bool(run.chosen)
+
+    async def _read_scans_of(self, planning: int) -> None:
+        found: dict[int, Fetched] = {}
+        for members in self._plan.rounds:
+            scans = [at for at in members if self._plan.scans[at].planning == planning]
+            plans = [await self._read_plan(at, found) for at in scans]
+            for at, fetched in zip(scans, await self._add_rows(plans), strict=True):
+                if fetched is not None:
+                    found[at] = fetched
+                    self._add_peeked(at, fetched)
 
     async def _read_plan(self, at: int, found: dict[int, Fetched]) -> ReadPlan:
         locate = self._locate(at, found)

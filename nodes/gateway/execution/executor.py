@@ -31,16 +31,16 @@ from nodes.gateway.execution.effects import (
     has_last_writes,
     notifying_statements,
 )
-from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, SnapshotSearchExecutor
+from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, RestoreExecutor, SnapshotSearchExecutor
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.postgres.replay import Replayed
-from nodes.sql.plan import CALL, BoundStatement, GatherPlan, GatherStatement, MergePlan
+from nodes.sql.plan import CALL, RESTORE, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large
 from txstore.errors import BadRequest, LockLost, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import NEEDS_LOCK, Effect
-from txstore.protocol.requests import WRITES, Result, Results, Statement
+from txstore.protocol.requests import WRITES, Result, Results, Statement, as_writes
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -134,6 +134,7 @@ class Executor:
     ) -> msgspec.Raw:
         kind = GatherExecutor if gathered.page is None else PageExecutor
         kind = SnapshotSearchExecutor if self._search == _SEARCH_SNAPSHOT else kind
+        kind = RestoreExecutor if bound.kind == RESTORE else kind
         executor = kind(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
             return await executor.run()
@@ -241,7 +242,7 @@ class Executor:
             except BadRequest as error:
                 if WRITES not in error.info.detail:
                     raise
-                version, statements = -1, [msgspec.structs.replace(each, writes=True) for each in statements]
+                version, statements = -1, as_writes(statements, error.info)
             if is_abandoned:
                 await access.release_statement(self._deadline)
             if version >= 0:

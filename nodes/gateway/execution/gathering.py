@@ -18,6 +18,7 @@ READ COMMITTED has a second exception, which searches a snapshot (`SnapshotSearc
 
 from __future__ import annotations
 
+import hmac
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
@@ -42,6 +43,7 @@ from nodes.gateway.execution.shard_reads import (
     too_many_rows,
 )
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.restoring import RestoreRows
 from nodes.postgres.spilled import ChosenRows, EvaluateSpilled
 from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
 from nodes.sql.gather.constraints import ConstraintCheck
@@ -54,7 +56,7 @@ from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import DRAWN, EFFECTS, NEEDS_LOCK, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, Result
+from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RANDOM_SEED, Result
 
 MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard
@@ -103,6 +105,7 @@ class GatherExecutor:
         self._spools: list[str] = []  # the directories that may hold results
         self._checks: list[ConstraintCheck] = []
         self._page_effects: list[Effect] = []  # of the pages that are written
+        self._written_pages = 0
         self._needed = 0  # the rows that LIMIT and OFFSET take together
 
     async def run(self) -> msgspec.Raw:
@@ -263,6 +266,7 @@ class GatherExecutor:
                 continue
             await self._write(found)
             pages.advance(scans[paged_scan])
+            self._written_pages += 1
             self._page_effects = found.effects = compacted(self._page_effects + found.effects)
             if not pages.after:
                 return found
@@ -360,6 +364,7 @@ class GatherExecutor:
             found.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + found.effects
         if found.error is not None and NEEDS_LOCK in found.error.detail:
             found.error.detail[DRAWN] = ranges.blocks()
+            found.error.detail[RANDOM_SEED] = self._gathered.random_seed
         else:
             await ranges.store_setval(found.seq_states)
         if found.error is not None:
@@ -385,6 +390,7 @@ class GatherExecutor:
         )
         work.as_json = bound.from_json and is_last and not bound.is_explained
         work.as_text = bound.as_text
+        work.random_key = self._random_key(seed)
         work.is_dry_run, work.explains = bound.is_explained, explains
         work.explain_format = bound.explain_format
         work.earlier_effects = earlier_effects(self._reads.access) + self._page_effects
@@ -395,6 +401,13 @@ class GatherExecutor:
             work.spool = SpoolCursor(self._gateway.host.node, directory_of(work.user, seed))
             self._spools.append(work.spool.directory)
         return work
+
+    def _random_key(self, seed: bytes) -> bytes:
+        """Is the same in each repeat of the statement, but not on its next page. No user can get that of another."""
+        gathered = self._gathered
+        gathered.random_seed = gathered.random_seed or seed.hex()
+        message = msgspec.msgpack.encode([self._reads.user, gathered.random_seed, self._written_pages, gathered.page])
+        return hmac.digest(self._gateway.host.signing_secret, b"random values" + message, "sha512")
 
     def _may_spool(self, prior_result: bytes) -> bool:
         return self._gathered.may_spool and not prior_result
@@ -720,3 +733,16 @@ class PageExecutor(GatherExecutor):
                     *(each[1] for each in sources if each[0] == at),
                 )
         return locate
+
+
+class RestoreExecutor(GatherExecutor):
+    """Writes the rows of a backup, which need no other rows (nodes/postgres/restoring.py)."""
+
+    async def _run_at_any_size(self) -> GatherResult:
+        task = RestoreRows(self._context, self._gathered, self._gateway.statements.seed())
+        found: GatherResult = await self._reads.compute(task)
+        if found.is_stale:
+            raise StalePlan(0)
+        await self._write(found)
+        found.result = msgspec.Raw(msgspec.msgpack.encode(Result(row_count=found.row_count)))
+        return found

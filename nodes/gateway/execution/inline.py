@@ -44,7 +44,7 @@ class InlineExecutor:
         self._context = context
         self._bound = bound
         self._gathered = gathered
-        self._inline_plan = None if bound.is_explained or gathered.is_restore else gathered.plan.inline
+        self._inline_plan = None if bound.is_explained else gathered.plan.inline
         self._size = length_of(gathered.values)
 
     def select(self, scans: dict[int, Fetched]) -> GatherResult | None:

@@ -46,6 +46,7 @@ async def _run_steps(
 ) -> None:
     access, executor = ddl.access, Executor(ddl.gateway, ddl.access, ddl.user, deadline)
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
+    plain.random_seed = ""
     plain.is_internal = plain.appends_timestamp = False
     try:
         for batch in _batches(steps):

@@ -197,7 +197,7 @@ class _TxnSchemaChanger(SchemaChanger):
             return False
         if not self._min_version or not self._locked.issuperset(fragment.locks):
             self._refuse_coordination_tables(fragment.locks)
-            await self._lock(fragment.locks, ddl)
+            await self._lock(fragment, ddl)
         if self._predates_locks(change):
             return False
         await access.with_verified_errors(self._run_pending_checks(set(ddl.ids), access), self._deadline)
@@ -230,15 +230,17 @@ class _TxnSchemaChanger(SchemaChanger):
                 message = f"a view of {entry.name} within a transaction, because its lock could stop everybody else"
                 raise NotSupported(f"{message}: send the statement alone")
 
-    async def _lock(self, locks: list[Lock], ddl: Change) -> None:
+    async def _lock(self, fragment: Fragment, ddl: Change) -> None:
         """A step that fails may keep some of its locks. So the row of each sequence gets a step of its own, after which
         it is certain who advances that sequence."""
         txn = self._txn
+        locks = fragment.locks
+        step = replace(NO_OP, preempted_users=fragment.preempted_users)
         sequences = {id: entry for id in ddl.ids if (entry := txn.catalog.table_of(id)) and entry.kind == SEQUENCE}
         if others := [each for each in locks if each.table not in sequences]:
-            await txn.on_user_shards(replace(NO_OP, locks=others), self._deadline)
+            await txn.on_user_shards(replace(step, locks=others), self._deadline)
         for id, sequence in sequences.items():
-            locking = replace(NO_OP, locks=[Lock(id, b"", "X")])
+            locking = replace(step, locks=[Lock(id, b"", "X")])
             await txn.access.run({shard_of(sequence, self._context.shards): [locking]}, self._deadline)
             txn.sequences.adopt(sequence)
         await self._on_locked(locks)

@@ -249,6 +249,28 @@ DO $$ DECLARE type regtype; name text; source text; BEGIN
     END LOOP;
 END $$;
 
+-- PL/pgSQL, json_to_record and others convert texts without a cast. So these input functions can replace the built-in
+-- ones. CREATE FUNCTION would refuse their first argument.
+CREATE FUNCTION pg_catalog.txstore_with_own_clock(value text) RETURNS text STABLE LANGUAGE plpgsql AS $$ BEGIN
+    RETURN CASE WHEN value ~ txstore_time_words() AND now() IS NOT NULL THEN txstore_write_out(value) ELSE value END;
+END $$;
+
+DO $$ DECLARE type name; BEGIN
+    FOREACH type IN ARRAY '{date, time, timetz, timestamp, timestamptz}'::name[] LOOP
+        EXECUTE format('CREATE FUNCTION pg_catalog.txstore_%1$s_in(text, oid, int) RETURNS %1$s STABLE STRICT LANGUAGE sql
+            AS $b$SELECT NULL::%1$s$b$', type);
+        UPDATE pg_proc SET proargtypes = (SELECT proargtypes FROM pg_proc WHERE proname = 'time_in'), prosrc = format(
+                'SELECT pg_catalog.%s_in(pg_catalog.textout(pg_catalog.txstore_with_own_clock(pg_catalog.textin($1)))%s)',
+                type, CASE WHEN type <> 'date' THEN ', $2, $3' END)
+            WHERE proname = format('txstore_%s_in', type);
+    END LOOP;
+END $$;
+
+-- Holds until the rollback. They are slower, and cannot tell pg_input_is_valid of an error without raising it.
+CREATE PROCEDURE pg_catalog.txstore_replace_time_input() SECURITY DEFINER LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
+    UPDATE pg_type SET typinput = format('txstore_%s_in', typname)::regproc
+    WHERE oid = ANY('{date, time, timetz, timestamp, timestamptz}'::regtype[]) $$;
+
 CREATE TABLE pg_catalog.txstore_loaded (name text PRIMARY KEY, entry jsonb NOT NULL);
 ALTER TABLE pg_catalog.txstore_loaded OWNER TO txstore;
 
@@ -334,6 +356,44 @@ DECLARE type pg_type := (SELECT t FROM pg_class AS c JOIN pg_type AS t ON t.oid 
         UNION ALL SELECT adbin FROM pg_attrdef WHERE adrelid = target) AS own (tree)
         WHERE tree ~ format(' (%s|%s) ', type.oid, type.typarray);
     IF NOT FOUND THEN CALL txstore_renumber(type.oid, id); END IF;
+END $$;
+
+CREATE FUNCTION pg_catalog.txstore_as_tree(text) RETURNS pg_node_tree IMMUTABLE STRICT LANGUAGE internal AS 'textsend';
+
+-- Replaces a constant such as 'name'::regclass in a tree, which has its bytes with or without signs.
+CREATE FUNCTION pg_catalog.txstore_with_new_id(tree text, was oid, becomes oid) RETURNS pg_node_tree STRICT LANGUAGE plpgsql AS $$
+DECLARE old text := '(:consttype 2205 [^}]*\[)'; new text := '\1'; byte int; BEGIN
+    FOR at IN REVERSE 3..0 LOOP
+        byte := get_byte(oidsend(was), at);
+        old := format('%s (?:%s|%s)', old, byte, byte - 256);
+        new := format('%s %s', new, get_byte(oidsend(becomes), at));
+    END LOOP;
+    RETURN txstore_as_tree(CASE WHEN strpos(tree, ':consttype 2205 ') = 0 THEN tree ELSE regexp_replace(tree, old || ' ', new || ' ', 'g') END);
+END $$;
+
+-- Gives a new table the object id that it has on all nodes, because applications store such ids, and lock by them.
+-- A session cannot lose a relation that it has just created. So the old id remains as an empty view, which is dropped.
+CREATE PROCEDURE pg_catalog.txstore_renumber_table(target regclass, becomes oid) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan SET enable_seqscan = off
+    SET debug_print_parse = off AS $$
+DECLARE relations oid := 'pg_class'::regclass; was oid := target; renumbered pg_class;
+    here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()); BEGIN
+    WITH columns AS (UPDATE pg_attribute SET attrelid = becomes WHERE attrelid = was)
+    UPDATE pg_class SET relname = 'txstore_renumbered', relnamespace = 'pg_catalog'::regnamespace, relkind = 'v', relam = 0,
+        relfilenode = 0, relnatts = 0, relchecks = 0, reltype = 0, reltoastrelid = 0, relhasrules = false, relhasindex = false
+        WHERE oid = was RETURNING OLD.* INTO renumbered;
+    renumbered.oid := becomes;
+    INSERT INTO pg_class SELECT renumbered.*;
+    UPDATE pg_type SET typrelid = becomes WHERE oid = renumbered.reltype;
+    UPDATE pg_attrdef SET adrelid = becomes, adbin = txstore_with_new_id(adbin, was, becomes) WHERE adrelid = was;
+    UPDATE pg_constraint SET conrelid = becomes, conbin = txstore_with_new_id(conbin, was, becomes) WHERE conrelid = was;
+    UPDATE pg_index SET indrelid = becomes WHERE indrelid = was;
+    UPDATE pg_rewrite SET ev_class = becomes WHERE ev_class = was;
+    UPDATE pg_description SET objoid = becomes WHERE (classoid, objoid) = (relations, was);
+    UPDATE pg_depend SET objid = becomes WHERE (classid, objid) = (relations, was);
+    UPDATE pg_depend SET refobjid = becomes WHERE (refclassid, refobjid) = (relations, was);
+    UPDATE pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, relations, was);
+    DROP VIEW txstore_renumbered;
 END $$;
 
 -- Returns the ids of all that may refuse a stored row of these tables: their CHECKs and indexes, each NOT NULL that is
@@ -459,14 +519,24 @@ CREATE PROCEDURE pg_catalog.txstore_shrink(target regclass) LANGUAGE plpgsql AS 
     END LOOP;
 END $$;
 
--- Until the rollback, the rows that are meant for a table go to the table `instead`, which has no constraints.
-CREATE PROCEDURE pg_catalog.txstore_divert(target regclass, instead text) LANGUAGE plpgsql AS $$ BEGIN
-    EXECUTE format('CREATE TABLE %I AS TABLE %s WITH NO DATA', instead, target);
+-- Until the rollback, the rows that any role means for a table go to one of the same name in the new `schema`. That one
+-- has no constraints.
+CREATE PROCEDURE pg_catalog.txstore_divert(target regclass, schema name) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE instead text := (SELECT format('%I.%I', schema, relname) FROM pg_class WHERE oid = target);
+    columns text := (SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
+        WHERE attrelid = target AND attnum > 0 AND NOT attisdropped AND attgenerated = ''); required name; BEGIN
+    EXECUTE format('CREATE SCHEMA %1$I; GRANT USAGE ON SCHEMA %1$I TO PUBLIC', schema);
+    EXECUTE format('CREATE TABLE %1$s (LIKE %2$s INCLUDING GENERATED); GRANT INSERT ON %1$s TO PUBLIC', instead, target);
+    FOR required IN SELECT attname FROM pg_attribute WHERE attrelid = target AND attnum > 0 AND attnotnull LOOP
+        EXECUTE format('ALTER TABLE %s ALTER %I DROP NOT NULL', instead, required);
+    END LOOP;
     EXECUTE format('CREATE TRIGGER divert BEFORE INSERT ON %s FOR EACH ROW EXECUTE FUNCTION txstore_diverted(%L)',
-        target, instead);
+        target, format('INSERT INTO %1$s (%2$s) SELECT %2$s FROM (SELECT $1.*)', instead, columns));
 END $$;
+
 CREATE FUNCTION pg_catalog.txstore_diverted() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    EXECUTE format('INSERT INTO %I SELECT $1.*', TG_ARGV[0]) USING NEW;
+    EXECUTE TG_ARGV[0] USING NEW;
     RETURN NULL;
 END $$;
 

@@ -57,7 +57,8 @@ DECLARE name text; BEGIN
         AND NOT EXISTS (SELECT FROM pg_depend WHERE classid = 'pg_proc'::regclass AND objid = p.oid AND deptype = 'e')
     LOOP
         IF name ~ '^(pg_.*|count|sum|octet_length|setval|num_nulls|hash_record_extended|translate)$'
-            OR EXISTS (SELECT FROM pg_proc WHERE oid BETWEEN 12000 AND 16383 AND prosrc ~ ('\m' || name || '\('))
+            OR EXISTS (SELECT FROM pg_proc WHERE oid BETWEEN 12000 AND 16383 AND prosrc ~ ('\m' || name || '\(')
+                AND concat(proconfig) !~ 'search_path=pg_catalog')
         THEN
             RAISE feature_not_supported USING MESSAGE = format(
                 'overloading the built-in function %s in the schema public: use another name or schema', name);
@@ -98,7 +99,18 @@ CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger STABLE LANGUAGE plpgs
     RETURN NULL;
 END $$;
 
--- Loading a row computes its generated columns again, without a session. A function may only claim to be IMMUTABLE.
+-- Lets COPY fill these generated columns with their stored values, or ends that. An idle field keeps their kind meanwhile.
+CREATE PROCEDURE pg_catalog.txstore_toggle_generated(target regclass, columns text[]) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    UPDATE pg_attribute SET attgenerated = attinhcount::int::"char", attinhcount = attgenerated::int
+        WHERE attrelid = target AND attname = ANY(columns);
+END $$;
+
+-- The rows that we load have this xmin. Code runs after a savepoint, so its rows have another one.
+CREATE PROCEDURE pg_catalog.txstore_transaction_id(OUT id xid) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN id := pg_current_xact_id()::xid; END $$;
+
+-- txstore_queue_events computes generated columns again, without a session. A function may only claim to be IMMUTABLE.
 CREATE PROCEDURE pg_catalog.txstore_refuse_unstable(target regclass) LANGUAGE plpgsql
     SET txstore.session = '' SET txstore.now = '' AS $$ DECLARE each record; differs bool; BEGIN
     FOR each IN SELECT attname, pg_get_expr(adbin, adrelid) AS sql, format_type(atttypid, atttypmod) AS type
@@ -120,9 +132,23 @@ CREATE PROCEDURE pg_catalog.txstore_used_sequences(OUT ids text) SECURITY DEFINE
         WHERE pid = txstore_real_pg_backend_pid() AND relation >= 16384 AND mode = 'RowExclusiveLock';
 END $$;
 
+-- PostgreSQL checks each update of a row that its transaction has inserted, as we have all. But under NOT VALID, a row
+-- without a parent may change, as long as its key stays. So that check gets the condition of a made-up trigger.
+CREATE PROCEDURE pg_catalog.txstore_spare_orphans(key pg_constraint) LANGUAGE plpgsql AS $$ BEGIN
+    EXECUTE (SELECT format('CREATE TRIGGER " txstore key" AFTER UPDATE ON %s FOR EACH ROW WHEN (%s) EXECUTE FUNCTION txstore_event()',
+            key.conrelid::regclass, string_agg(format('OLD.%1$I::text COLLATE "C" IS DISTINCT FROM NEW.%1$I::text', attname), ' OR '))
+        FROM pg_attribute WHERE attrelid = key.conrelid AND attnum = ANY(key.conkey));
+    UPDATE pg_trigger SET tgqual = (SELECT tgqual FROM pg_trigger WHERE tgrelid = key.conrelid AND tgname = ' txstore key')
+        WHERE tgconstraint = key.oid AND tgfoid = '"RI_FKey_check_upd"'::regproc;
+    EXECUTE format('DROP TRIGGER " txstore key" ON %s', key.conrelid::regclass);
+END $$;
+
 -- Makes these triggers fire after each statement, and PostgreSQL check these foreign keys and deferrable indexes itself.
 CREATE PROCEDURE pg_catalog.txstore_make_immediate(ids oid[]) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE key pg_constraint; BEGIN
+    FOR key IN SELECT * FROM pg_constraint WHERE oid = ANY(ids) AND contype = 'f' AND NOT convalidated LOOP
+        CALL txstore_spare_orphans(key);
+    END LOOP;
     WITH changed AS (UPDATE pg_trigger SET tgdeferrable = false, tginitdeferred = false,
         tgenabled = CASE WHEN tgisinternal THEN 'O' ELSE tgenabled END
         WHERE oid = ANY(ids) OR tgconstraint = ANY(ids) OR tgconstrindid = ANY(ids) RETURNING tgrelid)

@@ -43,13 +43,19 @@ DECLARE item text := $r$(?:(?!default\M)[a-z_][\w$]*|"(?:[^"]|"")+"|'(?:[^']|'')
             WHEN '''' THEN replace(left(substr(word[1], 2), -1), '''''', '''') ELSE (parse_ident(word[1]))[1] END) AS v (value)));
 END $$;
 
+-- A concurrent refresh needs a temporary table, which this server allows to nobody. The replay checks its conditions.
+CREATE FUNCTION pg_catalog.txstore_without_concurrently(statement text) RETURNS text IMMUTABLE LANGUAGE sql
+    RETURN regexp_replace(statement COLLATE "C", '^(\s*refresh\s+materialized\s+view\s+)concurrently\M', '\1', 'i');
+
 -- Gets a statement before it runs, and returns what to run. It has the role and the search path of its caller.
-CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STABLE STRICT LANGUAGE plpgsql AS $$ BEGIN
+CREATE FUNCTION pg_catalog.txstore_record(statement text) RETURNS text STABLE STRICT LANGUAGE plpgsql AS $$
+DECLARE executed pg_catalog.text := pg_catalog.txstore_without_concurrently(
+    pg_catalog.txstore_without_lock(pg_catalog.txstore_without_set(statement))); BEGIN
     IF pg_catalog.txstore_mark() THEN
-        RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(
-            statement, CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles());
+        RAISE LOG SQLSTATE 'TX003' USING MESSAGE = pg_catalog.json_build_array(statement, executed,
+            CURRENT_USER, pg_catalog.txstore_real_current_setting('search_path'), pg_catalog.txstore_styles());
     END IF;
-    RETURN pg_catalog.txstore_without_set(statement);
+    RETURN executed;
 END $$;
 
 -- Code that copies a function must not get these calls.
@@ -57,6 +63,10 @@ ALTER FUNCTION pg_get_functiondef RENAME TO txstore_real_pg_get_functiondef;
 CREATE FUNCTION pg_catalog.pg_get_functiondef(oid) RETURNS text STABLE STRICT LANGUAGE sql RETURN (
     SELECT string_agg(part, '' ORDER BY n) FROM regexp_split_to_table(txstore_real_pg_get_functiondef($1), '/\*txstore\*/| ?\$txstore\$ ?')
         WITH ORDINALITY AS p (part, n) WHERE n % 2 = 1);
+
+-- Until the rollback, the routines with these ids have these bodies. No code may run meanwhile.
+CREATE PROCEDURE pg_catalog.txstore_show_bodies(bodies json) SECURITY DEFINER LANGUAGE sql
+    SET search_path = pg_catalog, pg_temp AS $$ UPDATE pg_proc SET prosrc = value FROM json_each_text(bodies) WHERE oid = key::oid $$;
 
 -- A query may call it for each object, and each custom plan would be reported.
 ALTER FUNCTION obj_description(oid, name) SET plan_cache_mode = force_generic_plan;

@@ -1,8 +1,19 @@
--- Tells nested_privileges.py as which role the statements of users' code run.
+-- Tells nested_privileges.py as which role the statements of users' code run. A probe can also fail a statement whose
+-- rows are locked, so that a handler can catch that.
+
+-- Numbers the plans that code makes. A sequence counts them, because an exception would set back anything else.
+CREATE FUNCTION pg_catalog.txstore_number_planning() RETURNS int8 SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE counter regclass := to_regclass('pg_catalog.txstore_plannings'); BEGIN
+    RETURN setval(counter, (pg_get_sequence_data(counter)).last_value + 1, false);
+END $$;
 
 CREATE FUNCTION pg_catalog.txstore_planner() RETURNS bool IMMUTABLE LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    RAISE LOG SQLSTATE 'TX010' USING MESSAGE = quote_ident(current_user)::regrole::oid;
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE errors jsonb := nullif(txstore_real_current_setting('txstore.lock_errors', true), '');
+    number text := CASE WHEN errors IS NULL THEN 0 ELSE txstore_number_planning() END; BEGIN
+    IF errors ? number THEN RAISE lock_not_available USING MESSAGE = errors ->> number; END IF;
+    RAISE LOG SQLSTATE 'TX010' USING MESSAGE = quote_ident(current_user)::regrole::oid, DETAIL = number;
     RETURN true;
 END $$;
 
@@ -14,8 +25,9 @@ REVOKE EXECUTE ON FUNCTION txstore_inserting FROM PUBLIC;
 
 -- The planner simplifies the expressions of a table's statistics each time that it considers a scan. An INSERT has no
 -- scan, but its triggers fire only after its privileges were checked. They fire in the order of their names.
-CREATE PROCEDURE pg_catalog.txstore_probe(tables oid[]) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ DECLARE id oid; kind "char"; BEGIN
+CREATE PROCEDURE pg_catalog.txstore_probe(tables oid[], numbers_plans bool) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET allow_system_table_mods = on AS $$ DECLARE id oid; kind "char"; BEGIN
+    IF numbers_plans THEN CREATE SEQUENCE pg_catalog.txstore_plannings; END IF;
     FOR id, kind IN SELECT oid, relkind FROM pg_class WHERE oid = ANY(tables) LOOP
         EXECUTE format('CREATE STATISTICS pg_catalog.txstore_%s ON (txstore_planner()) FROM %s', id, id::regclass);
         CONTINUE WHEN kind <> 'r';

@@ -6,10 +6,10 @@ CREATE PROCEDURE pg_catalog.txstore_as_table(view regclass, is_table bool) SECUR
     UPDATE pg_class SET relkind = CASE WHEN is_table THEN 'r' ELSE 'm' END, relhasrules = NOT is_table WHERE oid = view;
 END $$;
 
--- Until the rollback, its owner may write this materialized view, or all if that is NULL.
+-- Until the rollback, its owner may write this materialized view.
 CREATE PROCEDURE pg_catalog.txstore_refill(view regclass) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    UPDATE pg_class SET relkind = 'r', relhasrules = false, relacl = NULL WHERE relkind = 'm' AND (view IS NULL OR oid = view);
+    UPDATE pg_class SET relkind = 'r', relhasrules = false, relacl = NULL WHERE relkind = 'm' AND oid = view;
 END $$;
 
 CREATE PROCEDURE pg_catalog.txstore_populate(view regclass) SECURITY DEFINER LANGUAGE plpgsql

@@ -137,11 +137,13 @@ class PassPlanner:
         (old, new), diff = self._diff.columns(id), self._diff
         if id not in diff.copied:  # the entry knows the value of each new column in the existing rows
             table = diff.new[id]
-            return {at: table.columns[at].name for at in table.visible if not table.columns[at].is_generated}
+            return {at: table.columns[at].name for at in table.loaded_columns}
         if new.keys() - old.keys() and any(map(_CHANGES_DEFAULT.search, diff.statements)):
             raise NotSupported(f"changing a default {_TOGETHER}")
         positions = zip(old, diff.old[id].visible, strict=True)
-        return {at: new[number].name for number, at in positions if number in new and not new[number].is_generated}
+        keeps_generated = diff.old[id].calls_routine
+        kept = {at: new[number] for number, at in positions if number in new}
+        return {at: column.name for at, column in kept.items() if keeps_generated or not column.is_generated}
 
     def _refuse_converted_parents(self, id: str) -> None:
         """Nothing checks the children again, so the values that they refer to must stay as they are."""

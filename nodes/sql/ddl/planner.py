@@ -28,17 +28,21 @@ from nodes.sql.ddl.introspection import TypeNames
 from nodes.sql.ddl.passes import PassPlanner, TablePass
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.plan import IndexedTable
-from nodes.sql.privileges import PUBLIC_DROPPED
+from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, with_default_acl
 from nodes.sql.schema import (
     CATALOG_TABLE,
     DATABASE,
     EXTENSION,
+    FOREIGN_KEY,
+    INDEX,
     NO_LAYER,
     ROLE,
     SEQUENCE,
     SYSTEM_TABLE,
     TABLE,
     TEXT,
+    TRIGGER,
+    VIEW,
     CatalogLayer,
     Change,
     Fragment,
@@ -105,7 +109,18 @@ def commit_of(
     locks = _locks(catalog, change)
     broadcast = Fragment(0, "", [], [(each.id, each.version) for each in existing], locks, writes=True, ddl=change)
     broadcast.point = _is_quick(change, existing)
+    broadcast.preempted_users = _users_losing_privileges(catalog, put)
     return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards.names)
+
+
+def _users_losing_privileges(catalog: Catalog, put: Sequence[TableDef]) -> tuple[int, ...]:
+    roles = Roles(catalog.table(ROLES_ENTRY))
+    users: set[int] = set()
+    for entry in put:
+        old = catalog.by_id.get(entry.id)
+        if old is not None and old.privileges != entry.privileges and old.columns == entry.columns:
+            users |= roles.users_losing(with_default_acl(old), with_default_acl(entry))
+    return tuple(sorted(users))
 
 
 def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
@@ -220,12 +235,18 @@ class DdlPlan(msgspec.Struct, array_like=True):
 
 
 def plan_change(
-    request: DdlRequest, entries: Catalog, dry_run: DryRun, names: TypeNames, built_in: Sequence[TableDef] = ()
+    request: DdlRequest,
+    entries: Catalog,
+    dry_run: DryRun,
+    names: TypeNames,
+    built_in: Sequence[TableDef] = (),
+    unloaded: Sequence[TableDef] = (),
 ) -> DdlPlan:
-    """`built_in` has further changed entries, for which the embedded database lists no objects.
-    Raises NotSupported for features that the store does not have."""
+    """`built_in` has further changed entries, for which the embedded database lists no objects, and `unloaded` has
+    further dropped ones. Raises NotSupported for features that the store does not have."""
     diff = SchemaDiff(dry_run, entries, names, request.seq_states, request.empty_tables)
-    put, dropped = diff.changed(), diff.dropped()
+    put = diff.changed()
+    dropped = [*diff.dropped(), *unloaded]
     changed = sorted({each.name for each in [*dropped, *put.values(), *filter(None, map(diff.old.get, put))]})
     changed += [name for each in put.values() for name in each.depends_on if name.startswith(SYSTEM_PREFIX)]
     if SYSTEM_TABLE.name in changed:
@@ -245,7 +266,8 @@ def plan_change(
     for id in diff.copied:
         if diff.old[id].id in request.converted:
             put[id] = replace(put[id], origin=TableOrigin(diff.old[id].id))
-    others = [table for table in _tables_of(entries, abandoned) if table.name not in changed]
+    concerned = dict.fromkeys([*_tables_of(entries, abandoned), *surviving_tables(entries, unloaded)])
+    others = [table for table in concerned if table.name not in changed]
     if any(diff.after[id].overloads and (id not in diff.old or diff.old[id].script != put[id].script) for id in put):
         name = entries.next_overload_marker
         others.append(replace(entries.database, id=0, name=name, short_name=name, script="", privileges=NO_GRANTS))
@@ -332,6 +354,13 @@ def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
 def _tables_of(entries: Catalog, staged: Iterable[TableDef]) -> list[TableDef]:
     """Returns the tables that need a new version, so that their writers notice these entries."""
     return [entries.by_name[name] for name in dict.fromkeys(each.depends_on[0] for each in staged)]
+
+
+def surviving_tables(entries: Catalog, dropped: Sequence[TableDef]) -> list[TableDef]:
+    """Returns the tables and views that lose a part or a foreign key, and so need a new version."""
+    parts = [entry for entry in dropped if entry.kind in (INDEX, TRIGGER, FOREIGN_KEY)]
+    needed = dict.fromkeys(entry for part in parts for entry in entries.dependencies(part))
+    return [entry for entry in needed if entry.kind in (TABLE, VIEW) and entry not in dropped]
 
 
 def _abandoned(request: DdlRequest, entries: Catalog, diff: SchemaDiff) -> list[TableDef]:

@@ -79,8 +79,9 @@ def _fragment(context: ReadContext, table: TableDef, rows: list[Row], locks: lis
         return Fragment(
             context.statement, sql, [value for row in rows for value in row], tables, locks, True, point=True
         )
-    # While a unique index is being built, the entry with these keys may belong to another row.
-    columns = range(len(table.columns)) if table.job_id else table.primary_key
+    # The entry with these keys may belong to another row while a unique index is being built, or if its function lies.
+    may_be_foreign = table.job_id or (table.is_stored_index and table.calls_routine)
+    columns = range(len(table.columns)) if may_be_foreign else table.primary_key
     head = f"DELETE FROM {table.physical}"
     sql = f"{head} WHERE {reads.one_of([table.columns[at].sql for at in columns], len(rows), 0)}"
     values = [row[at] for row in rows for at in columns]

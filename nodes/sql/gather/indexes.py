@@ -58,6 +58,12 @@ def entry(index: TableDef, values: Sequence[Value], row_key: Sequence[Value]) ->
         encode(key.type, collations.fold(key.folding, value) if key.folding else types.comparable(key.type, value))
         for key, value in zip(detail.keys, values, strict=True)
     ]
+    return entry_with_parts(index, parts, row_key)
+
+
+def entry_with_parts(index: TableDef, parts: Sequence[bytes], row_key: Sequence[Value]) -> Row:
+    """Does the same for keys that are already encoded."""
+    detail = detail_of(index)
     is_enforced = is_unique(detail, parts) and detail.is_lossless and detail.timing == IMMEDIATE
     key_suffix = (
         b"" if is_enforced else keys.encode([column.type for column in index.columns[len(parts) + 1 :]], row_key)

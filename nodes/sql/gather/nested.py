@@ -9,7 +9,7 @@ scans.py has the rules for one statement. But a statement also sees what earlier
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -34,7 +34,7 @@ MAX_FIRST_ROWS = 1_000
 _TIMES = {"1082", "1114", "1184"}  # the ids of the types whose functions may depend on settings
 _UPSERT = "2"  # PostgreSQL's OnConflictAction
 
-Executions = Iterable[Sequence[str]] | None  # the printed constants of each, if they are known
+Executions = Mapping[tuple[str, ...], int] | None  # maps the printed constants of each to its `Scan.planning`, if known
 
 
 class NestedPlanner(GatherPlanner):
@@ -100,16 +100,16 @@ class NestedPlanner(GatherPlanner):
     def add_scans(self, statement: Node, executions: Executions) -> None:
         nodes, constants = list(tree.walk([statement["planTree"], statement["subplans"]])), tree.constants(statement)
         is_plain = executions is not None and False not in [self._normalize(node) for node in nodes]
-        for values in executions or ():
+        for values, planning in (executions or {}).items():
             if len(self.plan.scans) <= MAX_SCANS:
                 tree.bind(constants, values)
-                self._add_execution(statement, nodes, is_plain)
+                self._add_execution(statement, nodes, is_plain, planning)
         if executions is None or len(self.plan.scans) > MAX_SCANS:
             for node in [each for each in nodes if each.get("scanrelid", "0") != "0"]:
                 if found := self._scanned(statement["rtable"][int(node["scanrelid"]) - 1].get("relid", "0")):
                     self.add_table(found[0], bool(statement["rowMarks"]))
 
-    def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool) -> None:
+    def _add_execution(self, statement: Node, nodes: list[Node], is_plain: bool, planning: int) -> None:
         collector = ScanCollector(statement, self._names, len(self.plan.parameters), self._scanned)
         collector.collect()
         scans = collector.scans
@@ -120,7 +120,8 @@ class NestedPlanner(GatherPlanner):
         self._skip_locked(collector, nodes if is_plain else [])
         for scan in scans:
             scan.equal = [widened for each in scan.equal if (widened := self._with_written(scans, each))]
-        if len(scans) == 1 and _is_lookup(scans[0]):
+            scan.planning = planning
+        if len(scans) == 1 and _is_lookup(scans[0]) and not planning:
             kind = scans[0].table, scans[0].writes, scans[0].row_mode, *[each.compared for each in scans[0].equal]
             self._lookups.setdefault(kind, []).extend(scans if self._is_new(scans) else ())
         elif self._is_new(scans):

@@ -85,7 +85,7 @@ class LogWriter:
             self._catalog = schema.catalog_after({}, dump.read_definitions(cluster, 0, after)[1])
         segment = Segment(dump.read_definitions(cluster, after, until)[1])
         versions = [*segment.definitions[::-1], *self._catalog.values()]  # the last, and so the oldest, name counts
-        copier = dump.RowCopier(cluster, self._timeline, Span(after, until), segment, [v.object for v in versions])
+        copier = dump.RowCopier(cluster, self._timeline, Span(after, until), segment, versions)
         copier.run(ParallelJobs())
         segment.transactions = self._ids.find(cluster, {*segment.counts, *(each.ts for each in segment.definitions)})
         if has_changes := segment != Segment([]):

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from txstore.client import Cluster
 from txstore.client.loading import Progress
 from txstore.errors import SnapshotTooOld, TooLarge, Unavailable
-from txstore.protocol.requests import SchemaObject
 from txstore.protocol.versions import CATALOG_SHARD, DefinitionVersion, RowVersion, VersionScan, VersionsPage
 from txstore.server.backups import schema
 from txstore.server.backups.archive import ID, ROWS, Archive, BackupError, Segment, Span, Timeline
@@ -43,7 +42,7 @@ def back_up(cluster: Cluster, archive: Archive, jobs: ParallelJobs, keep: int = 
     try:
         ts, definitions = read_definitions(cluster, 0, 0)
         segment = Segment(definitions)
-        RowCopier(cluster, timeline, Span(0, ts), segment, [each.object for each in definitions]).run(jobs)
+        RowCopier(cluster, timeline, Span(0, ts), segment, definitions).run(jobs)
     except SnapshotTooOld as error:
         message = "it took longer than snapshot_age_max_ms, or paused for history_kept_ms: raise that setting"
         raise BackupError(message) from error
@@ -85,13 +84,13 @@ class RowCopier:
     """Adds the rows that the `objects` have within a span to a segment, and writes its row files."""
 
     def __init__(
-        self, cluster: Cluster, timeline: Timeline, span: Span, segment: Segment, objects: Iterable[SchemaObject]
+        self, cluster: Cluster, timeline: Timeline, span: Span, segment: Segment, objects: Iterable[DefinitionVersion]
     ) -> None:
         self._cluster = cluster
         self._timeline = timeline
         self._span = span
         self._segment = segment
-        self._objects = {each.id: each for each in objects if schema.has_saved_rows(each)}
+        self._objects = {each.object.id: each.object for each in objects if schema.has_saved_rows(each)}
         self._inline_bytes = 0
         self._lock = threading.Lock()
 

@@ -4,7 +4,7 @@ PostgreSQL has printed the scripts, so these names stand only in a few known pla
 """
 
 from collections.abc import Iterator
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from msgspec.structs import replace
 from psycopg.sql import Identifier
@@ -16,6 +16,8 @@ from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
 
 MAX_NAME_BYTES = 63
+_MAX_STEM_BYTES = 40  # an id follows
+_COPIED_KINDS = ("type", "domain", schema.FUNCTION)
 _BEFORE_NAME = ("table", "view", "index", "sequence", "constraint", "on")
 
 
@@ -23,7 +25,7 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
     """Takes the result of `schema.of_table`. Returns the renamed objects, and those that they share with other tables,
     such as types. The table stays in its schema."""
     table = next(each for each in definitions if each.name == name)
-    old = _short_name(table)
+    old = short_name(table)
     new = new_name.removeprefix(name.removesuffix(old))
     if "." in new or not 0 < len(new.encode()) <= MAX_NAME_BYTES or new.startswith(schema.RESERVED_PREFIX):
         rule = f"has up to {MAX_NAME_BYTES} bytes, no other schema, and does not begin with {schema.RESERVED_PREFIX}"
@@ -32,8 +34,8 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
     for part in [each for each in own if new != old and _needs_row_type(each, table, definitions)]:
         message = f"the {part.kind} {part.name} needs the row type of {name}, so the table cannot get another name"
         raise BackupError(f"{message}: restore it as {name} into another cluster")
-    short = {_short_name(each): _part_name(each, old, new) for each in own}
-    full = {each.name: each.name.removesuffix(_short_name(each)) + short[_short_name(each)] for each in own}
+    short = {short_name(each): _part_name(each, old, new) for each in own}
+    full = {each.name: each.name.removesuffix(short_name(each)) + short[short_name(each)] for each in own}
     renamed = [
         replace(
             each,
@@ -47,6 +49,62 @@ def rename(definitions: list[SchemaObject], name: str, new_name: str) -> tuple[l
     return renamed, [each for each in definitions if each not in own]
 
 
+def changed_since(
+    own: list[SchemaObject], shared: list[SchemaObject], existing: dict[str, SchemaObject]
+) -> list[SchemaObject]:
+    """Returns the types and functions of a table whose `existing` namesakes do not fit its rows, and those that need
+    them. They come in the order of their creation."""
+    ordered = schema.in_dependency_order(shared)
+    needed = {name for each in own for name in each.needs}
+    for each in reversed(ordered):
+        if each.name in needed:
+            needed.update(each.needs)
+    changed: dict[str, SchemaObject] = {}
+    for each in ordered:
+        is_replaced = each.name in existing and not _still_fits(each, existing[each.name])
+        if each.name in needed and each.kind in _COPIED_KINDS and (is_replaced or changed.keys() & each.needs):
+            changed[each.name] = each
+    return list(changed.values())
+
+
+def _still_fits(saved: SchemaObject, present: SchemaObject) -> bool:
+    """An enum may have got more labels."""
+    old, new = (
+        [sql for sql in schema.statements(each.script) if sql.startswith(("CREATE ", "ALTER "))]
+        for each in (saved, present)
+    )
+    if all(" AS ENUM (" in statements[0] for statements in (old, new)):
+        return _strings_in(old) <= _strings_in(new)
+    return old == new
+
+
+def _strings_in(statements: list[str]) -> set[str]:
+    return {token.text for sql in statements for token in lexer.tokenize(sql) if token.text.endswith("'")}
+
+
+def copy_name(each: SchemaObject, table: str) -> str:
+    name = f"{table}_{short_name(each)}".encode()[:_MAX_STEM_BYTES].decode(errors="ignore")
+    return f"{name}_{each.id}"
+
+
+def creation_beside(
+    objects: list[SchemaObject], changed: list[SchemaObject], existing: dict[str, SchemaObject], table: str
+) -> list[str]:
+    """Returns one request that creates the objects, and gives the `changed` ones their `copy_name`. Their namesakes
+    make way and come back, so they count as unchanged. That leaves it to PostgreSQL to find all uses of a name."""
+    namesakes = [existing[each.name] for each in changed if each.name in existing]
+    request = [_rename_sql(each, short_name(each), f"in the way {each.id}") for each in reversed(namesakes)]
+    request += [sql for creation in schema.pre_data(objects) for sql in creation.statements]
+    request += [_rename_sql(each, short_name(each), copy_name(each, table)) for each in reversed(changed)]
+    return request + [_rename_sql(each, f"in the way {each.id}", short_name(each)) for each in namesakes]
+
+
+def _rename_sql(each: SchemaObject, old: str, new: str) -> str:
+    token = _name_token(each)
+    name = each.sql_name[: token.start] + Identifier(old).as_string() + each.sql_name[token.end :]
+    return f"ALTER {each.kind.upper()} {name} RENAME TO {Identifier(new).as_string()}"
+
+
 def _needs_row_type(part: SchemaObject, table: SchemaObject, definitions: list[SchemaObject]) -> bool:
     """PostgreSQL prints a whole row as `name.*`."""
     has_row = (".", "*") in pairwise(each.text for each in lexer.tokenize(part.script))
@@ -58,12 +116,17 @@ def _is_owned(part: SchemaObject, table: SchemaObject) -> bool:
     return schema.is_part(part, table.name) or f"; ALTER SEQUENCE {part.sql_name} OWNED BY " in table.script
 
 
-def _short_name(each: SchemaObject) -> str:
-    return lexer.name(lexer.tokenize(each.sql_name)[-1].text)
+def short_name(each: SchemaObject) -> str:
+    return lexer.name(_name_token(each).text)
+
+
+def _name_token(each: SchemaObject) -> Token:
+    """A function has its arguments after it."""
+    return list(takewhile(lambda token: token.text != "(", lexer.tokenize(each.sql_name)))[-1]
 
 
 def _part_name(part: SchemaObject, old: str, new: str) -> str:
-    name = _short_name(part)
+    name = short_name(part)
     if new != old:
         name = new + name.removeprefix(old) if name.startswith(old) else f"{new}_{name}"
     return name if len(name.encode()) <= MAX_NAME_BYTES else f"{new.encode()[:40].decode(errors='ignore')}_{part.id}"

@@ -5,12 +5,15 @@ Every write can be repeated if a node dies.
 *Invariant*: nothing is written if the cluster has one of the names to restore. Only system tables are replaced.
 """
 
-from collections.abc import Iterator
+import logging
+import re
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 from uuid import uuid4
 
+import msgspec
 from msgspec.structs import replace
 from psycopg.sql import Identifier
 
@@ -20,6 +23,7 @@ from txstore.client.loading import BATCH_ROWS, Progress, batches
 from txstore.errors import StoreError, TooLarge
 from txstore.protocol.namespaces import BUILT_IN, namespace_of
 from txstore.protocol.requests import DEFAULT_DATABASE, MAX_TIMEOUT_MS, Request, SchemaObject, Statement
+from txstore.protocol.versions import RESTORE_ROWS, SavedRows
 from txstore.server.backups import dump, renaming, schema
 from txstore.server.backups.archive import BackupError
 from txstore.server.backups.databases import Database, by_database
@@ -29,6 +33,10 @@ from txstore.server.backups.snapshot import Snapshot
 
 DUPLICATE_TABLE = "42P07"
 SCHEMA_CHANGE_MS = MAX_TIMEOUT_MS  # a foreign key checks all rows, so only `txn_timeout_ms` limits it
+# A syntax error, a missing or ambiguous name, wrong types, an invalid constant, or a refused feature:
+_INVALID_DEFINITION = re.compile("42(601|702|703|725|8..|P01|P10|P17|P18|P22)|22...|0A000")
+
+logger = logging.getLogger(__name__)
 
 
 class IncompleteRestore(BackupError):
@@ -46,26 +54,23 @@ def restore(cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, table: str
     present = by_database(cluster.definitions(TIMEOUT_S))
     saved = [each for each in by_database(snapshot.definitions).values() if each.entry or each.objects]
     if table:
-        objects = _renamed_table(saved[0], present, table, new_name)
-        with _incomplete(f"drop the table {new_name}, and begin again"):
-            if saved[0].name not in present:
-                _change_schema(cluster, saved[0].requests[:1])
-            return _fill(cluster.in_database(saved[0].name), snapshot, objects, jobs)
+        return _restore_table(cluster, snapshot, jobs, saved[0], table, new_name)
     if new_name:
         return _restore_database(cluster, snapshot, jobs, saved[0]._replace(name=new_name), present)
     system = list(filter(schema.is_system, snapshot.definitions))
     _refuse_conflicts(saved, present, has_users=bool(system))
     with _incomplete("begin again with an empty cluster"):
         existing = {each.name for each in present[DEFAULT_DATABASE].objects}
-        _change_schema(cluster, schema.pre_data([each for each in system if each.name not in existing]))
-        _change_schema(cluster, schema.post_data([each for each in system if each.name not in existing]))
+        missing = [each for each in system if each.name not in existing]
+        for creation in schema.pre_data(missing) + schema.post_data(missing):
+            _change_schema(cluster, creation.requests)
         ids = {each.id for each in system}
         saved = [each._replace(objects=[it for it in each.objects if it.id not in ids]) for each in saved]
         parts = [_create_and_fill(cluster, snapshot, jobs, each) for each in saved]
-        _replace_system_rows(cluster, snapshot, system)
         for each in saved:
             _finish(cluster, each)
             _grant(cluster, each)
+        _replace_system_rows(cluster, snapshot, system)  # no user may log in while `postgres` owns the code of others
     return Restored(sum(each.tables for each in parts), sum(each.rows for each in parts))
 
 
@@ -82,29 +87,63 @@ def _refuse_conflicts(saved: list[Database], present: dict[str, Database], has_u
                 raise BackupError(f"the cluster already has the {each.kind} {each.name}: {advice}")
 
 
-def _renamed_table(saved: Database, present: dict[str, Database], table: str, new_name: str) -> list[SchemaObject]:
-    """Returns the objects that the cluster lacks."""
-    own, shared = renaming.rename(saved.objects, table, new_name)
-    shared = list(map(schema.closed_to_public, shared))
-    if saved.name not in present:
-        return own + shared
-    existing = {each.name: each for each in present[saved.name].objects}
+def _restore_table(
+    cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, table: str, new_name: str
+) -> Restored:
+    """It also creates what the table needs, unless the cluster has that unchanged."""
+    present = by_database(cluster.definitions(TIMEOUT_S)).get(saved.name)
+    existing = {each.name: each for each in present.objects} if present else {}
+    own, shared = renaming.rename(_without_grants(cluster, snapshot, saved.objects), table, new_name)
     for each in [existing[each.name] for each in own if each.name in existing]:
         raise BackupError(f"the cluster already has the {each.kind} {each.name}: choose another name")
-    return own + [each for each in shared if each.name not in existing]
+    changed = renaming.changed_since(own, shared, existing)
+    objects = own + [each for each in shared if each.name not in existing or each in changed]
+    database = cluster.in_database(saved.name)
+    with _incomplete(f"drop the table {new_name}, and begin again"):
+        if present is None:
+            _change_schema(cluster, saved.requests[:1])
+        if changed:
+            objects = _create_beside(database, objects, changed, existing, new_name.rpartition(".")[2])
+        else:
+            objects = _create(database, snapshot, objects)
+        _grant(cluster, Database(saved.name, None, objects))
+        return _fill(database, snapshot, objects, jobs)
+
+
+def _create_beside(
+    database: Cluster,
+    objects: list[SchemaObject],
+    changed: list[SchemaObject],
+    existing: dict[str, SchemaObject],
+    table: str,
+) -> list[SchemaObject]:
+    """The `changed` ones get other names. Returns all objects under the names that they have then."""
+    _change_schema(database, [renaming.creation_beside(objects, changed, existing, table)])
+    created = by_database(database.definitions(TIMEOUT_S))[database.database].objects
+    new_names = {renaming.short_name(each): each.name for each in created if each.name not in existing}
+    copies = [replace(each, name=new_names[renaming.copy_name(each, table)]) for each in changed]
+    for old, copy in zip(changed, copies, strict=True):
+        logger.warning("the %s %s has changed since, so the table uses its copy %s", old.kind, old.name, copy.name)
+    return [each for each in objects if each not in changed] + copies
+
+
+def _without_grants(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> list[SchemaObject]:
+    is_same_cluster = dump.cluster_id(cluster) == snapshot.cluster_id
+    return [schema.without_grants(each, keeps_owner=is_same_cluster) for each in objects]
 
 
 def _restore_database(
     cluster: Cluster, snapshot: Snapshot, jobs: ParallelJobs, saved: Database, present: dict[str, Database]
 ) -> Restored:
-    """The cluster may have other users than the backup. So it gets no owners and privileges, and is closed instead."""
+    """It gets no grants, and is closed."""
     if saved.name in present:
         raise BackupError(f"the cluster already has the database {saved.name}: choose another name")
-    saved = saved._replace(objects=list(map(schema.closed_to_public, saved.objects)))
+    saved = saved._replace(objects=_without_grants(cluster, snapshot, saved.objects))
     with _incomplete(f"drop the database {saved.name}, and begin again"):
         revoke = f"REVOKE ALL ON DATABASE {Identifier(saved.name).as_string()} FROM PUBLIC"
         restored = _create_and_fill(cluster, snapshot, jobs, saved, [revoke])
         _finish(cluster, saved)
+        _grant(cluster, Database(saved.name, None, [each for each in saved.objects if each.name != PUBLIC_SCHEMA]))
     return restored
 
 
@@ -121,7 +160,42 @@ def _create_and_fill(
 ) -> Restored:
     _change_schema(cluster, [*saved.requests[:1], *between])
     objects = [each for each in saved.objects if each.name != PUBLIC_SCHEMA]
-    return _fill(cluster.in_database(saved.name), snapshot, objects, jobs)
+    database = cluster.in_database(saved.name)
+    jobs.show("creating the schema", 0)
+    return _fill(database, snapshot, _create(database, snapshot, objects), jobs)
+
+
+def _create(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> list[SchemaObject]:
+    """Creates what must exist before the rows. Returns the objects without those that it has to leave out."""
+    broken: set[str] = set()
+    for creation in schema.pre_data(objects):
+        obj = creation.object
+        if _try_to_create(cluster, creation, broken):
+            continue
+        broken.add(obj.name)
+        if obj.kind == schema.TABLE:
+            columns = ", ".join(f"{Identifier(name).as_string()} text" for name in snapshot.column_names(obj.id))
+            _change_schema(cluster, [[f"CREATE TABLE {obj.sql_name} ({columns})"]])
+            logger.warning("the table %s keeps its rows, in columns of the type text", obj.name)
+    return [each for each in objects if each.kind == schema.TABLE or broken.isdisjoint([each.name, *each.needs])]
+
+
+def _try_to_create(cluster: Cluster, creation: schema.Creation, broken: Collection[str] = ()) -> bool:
+    """Version 0.4.0 could store a definition that PostgreSQL does not accept. It must not stop the restore."""
+    obj = creation.object
+    if needed := [name for name in obj.needs if name in broken]:
+        logger.warning("the definition of the %s %s is left out, because it needs %s", obj.kind, obj.name, needed[0])
+        return False
+    try:
+        _change_schema(cluster, creation.requests)
+    except BackupError as error:
+        cause = error.__cause__
+        is_refused = isinstance(cause, StoreError) and _INVALID_DEFINITION.fullmatch(cause.info.sqlstate)
+        if not is_refused or obj.kind in ("extension", "collation"):  # this cluster's PostgreSQL lacks them
+            raise
+        logger.warning("the definition of the %s %s is left out: %s", obj.kind, obj.name, error)
+        return False
+    return True
 
 
 def _finish(cluster: Cluster, saved: Database) -> None:
@@ -132,7 +206,8 @@ def _finish(cluster: Cluster, saved: Database) -> None:
 
 def _grant(cluster: Cluster, saved: Database) -> None:
     namespace = _namespace(cluster.in_database(saved.name))
-    objects = [replace(each, name=namespace + each.name) for each in saved.objects]
+    created = {each.name for each in cluster.definitions(TIMEOUT_S)}
+    objects = [replace(each, name=namespace + each.name) for each in saved.objects if namespace + each.name in created]
     _change_schema(cluster, schema.privileges([*objects, *filter(None, [saved.entry])]))
 
 
@@ -144,11 +219,10 @@ def _namespace(cluster: Cluster) -> str:
 
 def _fill(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject], jobs: ParallelJobs) -> Restored:
     tables = [each for each in objects if each.kind == schema.TABLE]
-    jobs.show("creating the schema", 0)
-    _change_schema(cluster, schema.pre_data(objects))
-    rows = sum(jobs.run("loading", partial(_load, cluster, snapshot), tables))
+    rows = sum(jobs.run("loading", partial(_load, cluster, snapshot, objects), tables))
     jobs.show("checking foreign keys", rows)
-    _change_schema(cluster, schema.post_data(objects))
+    for creation in schema.post_data(objects):
+        _try_to_create(cluster, creation)
     _set_sequences(cluster, snapshot, objects)
     _compare(cluster, snapshot, tables, jobs)
     return Restored(len(tables), rows)
@@ -165,17 +239,30 @@ def _change_schema(cluster: Cluster, requests: schema.Requests) -> None:
             raise BackupError(f"{error}, in: {statements[max(0, error.info.statement)][:200]}") from error
 
 
-def _load(cluster: Cluster, snapshot: Snapshot, table: SchemaObject, progress: Progress) -> int:
-    """A batch can be too large with its index entries, although its rows were accepted. Then the batches shrink."""
-    skip, rows = 0, BATCH_ROWS
-    while True:
-        try:
-            records = snapshot.records(table.id)
-            return cluster.load(table.name, records, "", skip, rows, progress, TIMEOUT_S, is_restore=True)
-        except StoreError as error:
-            if rows == 1 or not isinstance(error, TooLarge):
-                raise BackupError(f"{table.name} was not loaded: {error}") from error
-            skip, rows = error.info.detail["committed_rows"], max(1, rows // 8)
+def _load(
+    cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject], table: SchemaObject, progress: Progress
+) -> int:
+    indexes = [each for each in objects if each.kind == schema.INDEX and schema.is_part(each, table.name)]
+    count = 0
+    for batch in snapshot.batches(table.id, indexes):
+        write_rows(cluster, table.name, batch)
+        count += len(batch.rows)
+        progress(count)
+    return count
+
+
+def write_rows(cluster: Cluster, table: str, batch: SavedRows) -> None:
+    """A batch can be too large with its index entries, although its rows were accepted. Raises BackupError."""
+    statement = Statement(RESTORE_ROWS + table, [msgspec.msgpack.encode(batch)], is_restore=True)
+    try:
+        cluster.submit(Request([statement], round(TIMEOUT_S * 1000), key=str(uuid4())))
+    except StoreError as error:
+        if len(batch.rows) == 1 or not isinstance(error, TooLarge):
+            raise BackupError(f"{table} was not loaded: {error}") from error
+        middle = len(batch.rows) // 2
+        for half in (slice(middle), slice(middle, None)):
+            index_keys = {name: keys[half] for name, keys in batch.index_keys.items()}
+            write_rows(cluster, table, SavedRows(batch.columns, batch.rows[half], index_keys))
 
 
 def _set_sequences(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> None:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 from graphlib import TopologicalSorter
+from typing import NamedTuple
 
 from msgspec.structs import replace
 from psycopg.sql import Identifier
@@ -10,7 +11,7 @@ from psycopg.sql import Identifier
 from txstore.protocol import temporary
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import SchemaObject
-from txstore.protocol.roles import NO_GRANTS, SET_PRIVILEGES, system_statement
+from txstore.protocol.roles import ADMIN, NO_GRANTS, ORPHAN, SET_PRIVILEGES, Grant, Privileges, system_statement
 from txstore.protocol.versions import DefinitionVersion
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 from txstore.server.backups.archive import BackupError
@@ -18,6 +19,7 @@ from txstore.server.backups.archive import BackupError
 RESERVED_PREFIX, STAGED_PREFIX = "txstore_", "#"
 TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
 FUNCTION, PROCEDURE, TRIGGER = "function", "procedure", "trigger"
+INDEX = "index"
 PUBLIC_SCHEMA = "public."
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
 _INTERNAL_TABLES = (
@@ -29,16 +31,26 @@ _INTERNAL_TABLES = (
     "txstore_system_roles",  # the servers derive it from the users
 )
 _COMPUTING = (FUNCTION, "aggregate", "type", "domain", "collation", "text search")
+_DEFINER = "SECURITY DEFINER"
 _WORD = re.compile(r"\w+")
 MAX_STATEMENTS = 500  # in one request; a wide table may have more comments
 
 Requests = list[list[str]]
 
 
+class Creation(NamedTuple):
+    object: SchemaObject
+    statements: list[str]
+
+    @property
+    def requests(self) -> Requests:
+        return [self.statements[at : at + MAX_STATEMENTS] for at in range(0, len(self.statements), MAX_STATEMENTS)]
+
+
 def user_definitions(definitions: list[SchemaObject]) -> list[SchemaObject]:
     """Leaves out txstore's own tables, temporary objects, and whatever needs them."""
     internal: set[str] = set()
-    for each in _in_dependency_order(definitions):
+    for each in in_dependency_order(definitions):
         if (
             each.name.startswith(_INTERNAL_TABLES)
             or temporary.schema_of(each.name)
@@ -48,13 +60,11 @@ def user_definitions(definitions: list[SchemaObject]) -> list[SchemaObject]:
     return [each for each in definitions if each.name not in internal]
 
 
-def has_saved_rows(each: SchemaObject) -> bool:
-    """A restore builds the indexes again."""
-    return (
-        each.kind in (TABLE, SEQUENCE)
-        and not temporary.schema_of(each.name)
-        and not each.name.startswith(_INTERNAL_TABLES)
-    )
+def has_saved_rows(definition: DefinitionVersion) -> bool:
+    """A restore builds the indexes again, unless they call a routine."""
+    name = definition.object.name
+    is_saved_kind = definition.object.kind == TABLE or bool(definition.columns)
+    return is_saved_kind and not temporary.schema_of(name) and not name.startswith(_INTERNAL_TABLES)
 
 
 def is_system(each: SchemaObject) -> bool:
@@ -65,7 +75,7 @@ def is_part(each: SchemaObject, table: str) -> bool:
     """Returns whether the object is an index or an identity sequence of the table."""
     if each.kind == SEQUENCE:  # older backups may name its schema first
         return table in each.needs
-    return each.kind in ("index", PRIMARY_KEY) and each.needs[:1] == [table]
+    return each.kind in (INDEX, PRIMARY_KEY) and each.needs[:1] == [table]
 
 
 def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
@@ -91,10 +101,21 @@ def _named_by(caller: SchemaObject, definitions: list[SchemaObject]) -> list[Sch
 
 
 def closed_to_public(each: SchemaObject) -> SchemaObject:
-    """A SECURITY DEFINER routine that is restored without its owner runs as `postgres`, so PUBLIC must not call it."""
-    if each.kind not in (FUNCTION, PROCEDURE) or "SECURITY DEFINER" not in each.script:
+    """A SECURITY DEFINER routine that has not got its owner yet runs as `postgres`, so PUBLIC must not call it."""
+    if each.kind not in (FUNCTION, PROCEDURE) or _DEFINER not in each.script:
         return each
-    return replace(each, script=f"{each.script}; REVOKE ALL ON ROUTINE {each.sql_name} FROM PUBLIC")
+    return replace(each, script=f"{each.script}; REVOKE ALL ON {each.kind.upper()} {each.sql_name} FROM PUBLIC")
+
+
+def without_grants(each: SchemaObject, keeps_owner: bool) -> SchemaObject:
+    """The old grants may have been revoked since, and in another cluster the id of the owner means another role. But
+    the code of a user must never come to belong to `postgres`."""
+    owner = each.privileges.owner
+    if owner > ADMIN and not keeps_owner:
+        owner = ORPHAN
+    is_closed = each.kind in (FUNCTION, PROCEDURE) and (each.privileges.acl is not None or _DEFINER in each.script)
+    acl = (Grant(owner, owner, "EXECUTE"),) if is_closed else None
+    return replace(closed_to_public(each), privileges=Privileges(owner, acl))
 
 
 def catalog_after(
@@ -105,23 +126,23 @@ def catalog_after(
     return {id: each for id, each in newest.items() if not each.is_dropped}
 
 
-def pre_data(definitions: list[SchemaObject]) -> Requests:
+def pre_data(definitions: list[SchemaObject]) -> list[Creation]:
     """A table is created together with its primary key, so that it can have its shard key at once."""
     keys = {each.needs[0]: each for each in definitions if each.kind == PRIMARY_KEY}
-    requests = []
-    for each in _in_dependency_order(definitions):
+    creations = []
+    for each in in_dependency_order(definitions):
         if each.kind not in (PRIMARY_KEY, FOREIGN_KEY, TRIGGER):
             first, *others = statements(each.script)
             if each.shard_by:
                 first += f" SHARD BY ({', '.join(Identifier(name).as_string() for name in each.shard_by)})"
             ddl = [first, *(statements(keys[each.name].script) if each.name in keys else ()), *others]
-            requests += [ddl[at : at + MAX_STATEMENTS] for at in range(0, len(ddl), MAX_STATEMENTS)]
-    return requests
+            creations.append(Creation(each, ddl))
+    return creations
 
 
-def post_data(definitions: list[SchemaObject]) -> Requests:
+def post_data(definitions: list[SchemaObject]) -> list[Creation]:
     """Foreign keys and triggers come last, so that tables and rows can be loaded in any order."""
-    return [statements(each.script) for each in definitions if each.kind in (FOREIGN_KEY, TRIGGER)]
+    return [Creation(each, statements(each.script)) for each in definitions if each.kind in (FOREIGN_KEY, TRIGGER)]
 
 
 def privileges(definitions: list[SchemaObject]) -> Requests:
@@ -130,7 +151,7 @@ def privileges(definitions: list[SchemaObject]) -> Requests:
     return [[system_statement(SET_PRIVILEGES, {each.name: each.privileges})] for each in granted]
 
 
-def _in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:
+def in_dependency_order(definitions: list[SchemaObject]) -> list[SchemaObject]:
     by_name = {each.name: each for each in definitions}
     needs = {each.name: [name for name in each.needs if name in by_name] for each in definitions}
     needs_table: dict[str, bool] = {}  # the others come first, because the body of a function may name them

@@ -18,8 +18,9 @@ import msgspec
 
 from txstore.client import Cluster
 from txstore.client.bulk.records import Record
-from txstore.client.loading import Progress
-from txstore.protocol.versions import DefinitionVersion, RowVersion, StoredColumn, VersionScan
+from txstore.client.loading import BATCH_BYTES, BATCH_ROWS, Progress
+from txstore.protocol.requests import SchemaObject
+from txstore.protocol.versions import DefinitionVersion, RowVersion, SavedRows, StoredColumn, VersionScan
 from txstore.server.backups import dump, schema
 from txstore.server.backups.archive import BackupError, Inventory, Segment
 from txstore.server.backups.databases import selected_ids
@@ -27,11 +28,13 @@ from txstore.server.backups.jobs import ParallelJobs
 
 _CREATE = """
 PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA cache_size = -32768;
-CREATE TABLE versions (id INTEGER, key BLOB, ts INTEGER, row BLOB, PRIMARY KEY (id, key))"""
+CREATE TABLE versions (id INTEGER, key BLOB, ts INTEGER, row BLOB, PRIMARY KEY (id, key));
+CREATE TABLE index_keys (id INTEGER, row_key BLOB, parts BLOB, PRIMARY KEY (id, row_key))"""
 _PUT = """
 INSERT INTO versions VALUES (?, ?, ?, ?)
 ON CONFLICT (id, key) DO UPDATE SET ts = excluded.ts, row = excluded.row WHERE excluded.ts > ts"""
-_ROWS = "SELECT row FROM versions WHERE id = ? AND row IS NOT NULL ORDER BY key"
+_INDEX_KEYS = "SELECT parts FROM index_keys WHERE id = ? AND row_key = ?"
+_ROWS = "SELECT key, row FROM versions WHERE id = ? AND row IS NOT NULL ORDER BY key"
 
 
 @contextmanager
@@ -47,7 +50,7 @@ def replay(
                 catalog = _replay(db, inventory, ts, jobs, table, database)
         except sqlite3.Error as error:
             raise BackupError(f"{folder} cannot hold the rows ({error}): set TMPDIR to a larger disk") from error
-        yield Snapshot(ts, catalog, path)
+        yield Snapshot(ts, inventory.timeline.cluster, catalog, path)
 
 
 def _replay(
@@ -68,7 +71,19 @@ def _replay(
     needed = [file for file, tables in row_files.items() if not (table or database) or ids.intersection(tables)]
     for rows in inventory.timeline.read_all(needed, list[RowVersion]):
         put([row for row in rows if row.table in ids])
+    unsaved = {each.object.id for each in versions if not each.columns}  # a log may continue a backup of 0.4.0
+    for id in [id for id in ids if catalog[id].object.kind == schema.INDEX]:
+        if id in unsaved:
+            catalog[id] = msgspec.structs.replace(catalog[id], columns=[])
+        else:
+            db.executemany("INSERT OR REPLACE INTO index_keys VALUES (?, ?, ?)", _keys_by_row(db, id))
     return {id: catalog[id] for id in sorted(ids)}
+
+
+def _keys_by_row(db: sqlite3.Connection, index: int) -> Iterator[tuple[int, bytes, bytes]]:
+    for _, entry in db.execute(_ROWS, (index,)):
+        row_key, *parts = map(bytes.fromhex, msgspec.msgpack.decode(entry))
+        yield index, row_key, msgspec.msgpack.encode(parts)
 
 
 def _encoded(row: RowVersion) -> bytes | None:
@@ -78,8 +93,9 @@ def _encoded(row: RowVersion) -> bytes | None:
 class Snapshot:
     """Holds what a restore writes. Its methods take the ids of the `definitions`, and may run in several threads."""
 
-    def __init__(self, ts: int, catalog: dict[int, DefinitionVersion], path: Path) -> None:
+    def __init__(self, ts: int, cluster_id: str, catalog: dict[int, DefinitionVersion], path: Path) -> None:
         self.ts = ts
+        self.cluster_id = cluster_id
         self.definitions = [each.object for each in catalog.values()]
         self._catalog = catalog
         self._path = path
@@ -91,6 +107,19 @@ class Snapshot:
         for number, values in enumerate(self._rows(table), 1):
             yield Record(number, names, _as_json(columns, values))
 
+    def column_names(self, table: int) -> list[str]:
+        return [column.name for column in self._catalog[table].columns]
+
+    def batches(self, table: int, indexes: list[SchemaObject]) -> Iterator[SavedRows]:
+        """Yields the rows with their keys in those of the table's `indexes` that the backup has."""
+        columns = self._catalog[table].columns
+        saved = [index for index in indexes if self._catalog[index.id].columns]
+        with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
+            for batch in _in_batches(db.execute(_ROWS, (table,))):
+                rows = [_values_of(columns, msgspec.msgpack.decode(row)) for _, row in batch]
+                keys = {index.name: [_index_keys(db, index.id, key) for key, _ in batch] for index in saved}
+                yield SavedRows(self.column_names(table), rows, keys)
+
     def sequence(self, id: int) -> tuple[int, bool]:
         """Returns the arguments of `setval`."""
         last_value, is_called = next(self._rows(id), [each.missing_value for each in self._catalog[id].columns])
@@ -98,11 +127,13 @@ class Snapshot:
 
     def matches(self, table: int, cluster: Cluster, restored: DefinitionVersion, progress: Progress) -> bool:
         """Reads the restored table, and returns whether it has the same rows."""
+        names = self.column_names(table)  # a backup of 0.4.0 does not list the generated ones
+        restored = msgspec.structs.replace(restored, columns=[each for each in restored.columns if each.name in names])
         return digest(_read_back(cluster, restored, progress)) == digest(each.text for each in self.records(table))
 
     def _rows(self, id: int) -> Iterator[list[str | None]]:
         with closing(sqlite3.connect(self._path, check_same_thread=False)) as db:
-            for (row,) in db.execute(_ROWS, (id,)):
+            for _, row in db.execute(_ROWS, (id,)):
                 yield msgspec.msgpack.decode(row)
 
 
@@ -114,9 +145,33 @@ def _read_back(cluster: Cluster, table: DefinitionVersion, progress: Progress) -
             progress(count := count + len(page.rows))
 
 
-def _as_json(columns: list[StoredColumn], values: list[str | None]) -> bytes:
+def _in_batches(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    batch: list[tuple[bytes, bytes]] = []
+    size = 0
+    for key, row in rows:
+        if batch and (len(batch) == BATCH_ROWS or size + len(row) > BATCH_BYTES):
+            yield batch
+            batch = []
+            size = 0
+        batch.append((key, row))
+        size += len(row)
+    if batch:
+        yield batch
+
+
+def _index_keys(db: sqlite3.Connection, index: int, row_key: bytes) -> list[bytes]:
+    found = db.execute(_INDEX_KEYS, (index, row_key)).fetchone()
+    return msgspec.msgpack.decode(found[0], type=list[bytes]) if found else []
+
+
+def _values_of(columns: list[StoredColumn], values: list[str | None]) -> list[str | None]:
     width = len(values)
-    return msgspec.json.encode({c.name: values[c.position] if c.position < width else c.missing_value for c in columns})
+    return [values[column.position] if column.position < width else column.missing_value for column in columns]
+
+
+def _as_json(columns: list[StoredColumn], values: list[str | None]) -> bytes:
+    pairs = zip(columns, _values_of(columns, values), strict=True)
+    return msgspec.json.encode({column.name: value for column, value in pairs})
 
 
 def digest(rows: Iterable[bytes]) -> int:

@@ -77,10 +77,10 @@ from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.priorities import has_timestamp
 from nodes.core.work import Evaluate
-from nodes.sql.schema import Fragment, Image
+from nodes.sql.schema import ALL_APPLICATIONS, Fragment, Image
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
-from txstore.protocol import ids
+from txstore.protocol import applications, ids
 
 _ENTRY_EXPECTED = (LOCKING, TIMESTAMPING, APPENDED)  # most transactions in these states soon cause an entry
 
@@ -92,6 +92,7 @@ MARGIN_TICKS = 40  # lets the gateway abort an idle transaction before the shard
 MAX_ACTIVE = 4_096
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4
+PREEMPT_TICKS = 20  # a REVOKE lets the transactions of the role go on for a second
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
 ABORTABLE = (LOCKING, EVALUATING, TIMESTAMPING, IDLE, SPILLING)  # a wound or the deadline can abort these states
 
@@ -288,6 +289,22 @@ class Participant:
         for txn in waiters:
             if self.locks.is_waiting(txn):
                 self._wound_for(txn)
+            if self.locks.is_waiting(txn):
+                self._preempt_for(self.active[txn])
+
+    def _preempt_for(self, waiter: ActiveTxn) -> None:
+        """Aborts the transactions with which a user holds off the loss of a privilege, however old they are."""
+        users = waiter.fragments[0].preempted_users if waiter.fragments else ()
+        if not users or self.host.now - waiter.waits_since < PREEMPT_TICKS:
+            return
+        for holder, (resource, _) in self.locks.holders_against(waiter.txn).items():
+            active = self.active.get(holder)
+            owner = ids.owner_of(holder)
+            is_concerned = (ALL_APPLICATIONS if owner in applications.USERS else owner) in users
+            if is_concerned and active is not None and active.state in ABORTABLE:
+                self._end(active, WOUNDED, (waiter.txn, resource))
+            elif is_concerned and active is not None and active.state == CONFIRMING:
+                active.deferred_wounders.append(waiter.txn)
 
     def raise_priority(self, active: ActiveTxn, priority: bytes) -> None:
         active.priority = priority

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol import temporary
-from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY, WRITE
+from txstore.protocol.classifier import DDL, READ, TRANSACTION_ENDS, UTILITY, WRITE
 from txstore.protocol.requests import Column
 from txstore.server.pgwire import commands
 from txstore.server.pgwire import settings as guc
@@ -116,21 +116,30 @@ async def _release(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
     return ResultSet("RELEASE")
 
 
-async def _lock(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
+async def _lock(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
+    block = session.transactions.current_block()
+    if portal.is_autocommit and not block.is_explicit:
+        raise sql_error("25P01", "LOCK TABLE can only be used in transaction blocks")
+    if block.is_read_only:
+        await _keep_tables(session, tokens)
+    else:
+        command = tokens.command._replace(kind=READ, may_read_catalogs=False)
+        await session.transactions.run(command, [], is_autocommit=False)
+    return ResultSet("LOCK TABLE")
+
+
+async def _keep_tables(session: SqlSession, tokens: TokenStream) -> None:
     """pg_dump asks for the weakest lock, so that its tables stay as they are. A snapshot does that without a lock."""
     tokens.take("table")
-    tables, block = _tables(tokens), session.transactions.current_block()
-    if not (tokens.take("in access share mode") and block.is_read_only):
-        raise NotSupported("LOCK TABLE: a serializable transaction locks what it reads, and FOR UPDATE locks rows")
+    tables = _tables(tokens)
+    if not tokens.take("in access share mode"):
+        raise NotSupported("LOCK TABLE in another mode than ACCESS SHARE in a read-only transaction")
     tokens.take("nowait")
     tokens.end()
-    if not block.is_explicit:
-        raise sql_error("25P01", "LOCK TABLE can only be used in transaction blocks")
     await session.transactions.snapshot()
     rows = await session.transactions.run(_FIND_DENIED, [json.dumps(tables)], is_autocommit=False)
     if denied := [name async for batch in rows.batches() for (name,) in batch]:
         raise sql_error("42501", f"permission denied for table {denied[0]}")
-    return ResultSet("LOCK TABLE")
 
 
 # -- settings

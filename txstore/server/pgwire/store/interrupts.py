@@ -11,7 +11,9 @@ from typing import TypeVar
 
 from txstore.client.aio import AsyncCluster
 from txstore.client.exchange import attempt_ids
+from txstore.client.transaction import AsyncTransaction
 from txstore.errors import DID_NOT_HAPPEN, StoreError
+from txstore.protocol.requests import Reply
 from txstore.server.pgwire.errors import STATEMENT_TIMEOUT, cancelled
 from txstore.server.pgwire.settings import SessionSettings
 
@@ -31,8 +33,7 @@ class Interrupts:
         self._is_abandoned = self._is_pending = False
 
     def interrupt(self) -> None:
-        """Cancels the running statement: at once if it waits for the store, or else before it next does. A COMMIT goes
-        on."""
+        """Cancels the running statement: at once if it waits for the store, or else before it next does."""
         self._is_pending = self._interrupt is None
         if self._interrupt is not None:
             self._interrupt()
@@ -64,10 +65,6 @@ class Interrupts:
         """Cancels the running statement and all later ones, including COMMIT."""
         self._is_abandoned = True
         self.interrupt()
-
-    def check_not_abandoned(self) -> None:
-        if self._is_abandoned:
-            raise cancelled()
 
     def check_for_interrupts(self) -> None:
         self.has_timed_out = self._loop.time() >= self._deadline
@@ -101,22 +98,34 @@ class Interrupts:
             raise cancelled(STATEMENT_TIMEOUT) from None
 
     async def fenced_if_interrupted(self, work: Callable[[], Awaitable[T]]) -> T:
-        """A write may commit at any moment, so the store must decide whether cancelling it came in time."""
+        """Runs a one-shot write."""
         self.check_for_interrupts()
-        ids, cancelling = list[str](), list[asyncio.Task[None]]()
-        attempt_ids.set(ids)
-        self.attempts = ids
-        self._interrupt = lambda: cancelling.append(asyncio.create_task(self._cancel(ids)))
+        self.attempts = []
+        attempt_ids.set(self.attempts)
         timer = self._start_timer()
+        try:
+            return await self._run_fenceable(work, self.attempts)
+        finally:
+            timer.cancel()
+            attempt_ids.set(None)
+            self.attempts = []
+
+    async def commit(self, txn: AsyncTransaction) -> Reply:
+        """Its deferred checks may wait for locks. As in PostgreSQL, `statement_timeout` does not limit that."""
+        if self._is_abandoned:
+            raise cancelled()
+        return await self._run_fenceable(txn.commit, [txn.id])
+
+    async def _run_fenceable(self, work: Callable[[], Awaitable[T]], ids: list[str]) -> T:
+        """The last of the `ids` may commit at any moment, so the store must decide whether a cancel came in time."""
+        cancelling: list[asyncio.Task[None]] = []
+        self._interrupt = lambda: cancelling.append(asyncio.create_task(self._cancel(ids)))
         try:
             return await work()
         except StoreError as error:
             raise self._error() if cancelling and error.info.outcome == DID_NOT_HAPPEN else error from None
         finally:
-            timer.cancel()
             self._interrupt = None
-            attempt_ids.set(None)
-            self.attempts = []
             for task in cancelling:
                 task.cancel()
 

@@ -12,7 +12,7 @@ from txstore.errors import StoreError
 from txstore.protocol.requests import Column, Statement
 from txstore.server.pgwire.errors import sql_error
 
-_CHECKSUM = "SELECT sum(oid::bigint) FROM pg_class WHERE relname !~ '^(txstore|pg)_'"
+_CHECKSUM = "SELECT sum(oid::bigint + relfilenode::bigint) FROM pg_class WHERE relname !~ '^(txstore|pg)_'"
 _ID = re.compile(r"\b[0-9]{5,10}\b")  # the ids of users' objects begin at 16384
 
 

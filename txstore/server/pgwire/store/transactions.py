@@ -30,7 +30,17 @@ from txstore.errors import BadRequest, Forbidden, NotSupported, ResultsLost, Sto
 from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, READ, WRITE
 from txstore.protocol.effects import Effect
-from txstore.protocol.requests import NOTICES, WRITES, PageRequest, Reply, Request, Result, Statement
+from txstore.protocol.requests import (
+    LEFT_OUT,
+    NOTICES,
+    RANDOM_SEED,
+    WRITES,
+    PageRequest,
+    Reply,
+    Request,
+    Result,
+    Statement,
+)
 from txstore.server.pgwire import settings as guc
 from txstore.server.pgwire.commands import SqlCommand, split
 from txstore.server.pgwire.errors import DEADLOCK_DETECTED, sql_error
@@ -136,6 +146,7 @@ class TransactionManager:
         self.write_count = 0  # of the statements that have written in them
         self._user, self._settings = user, settings
         self._apply = apply
+        self._left_out: list[dict[str, str]] = []  # the last warnings of that kind
         self.temp_schema = temp_schema
         self.sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
         self._priority = ""  # a transaction that has lost a conflict passes its priority on to the next
@@ -247,6 +258,7 @@ class TransactionManager:
                         each.session = self._session_facts()
                         if at == error.info.statement:
                             each.drawn = error.info.detail.get(effects.DRAWN)
+                            each.random_seed = error.info.detail.get(RANDOM_SEED, "")
                 else:
                     self._send_notices([each for result in results for each in result.notices])
                     if found := [each for result in results for each in result.effects]:
@@ -254,14 +266,17 @@ class TransactionManager:
                             command._replace(kind=WRITE) if statements[0].writes else command, found
                         )
                     return results
-            raise NotSupported("an advisory lock whose key differs in each run, as with random(): compute it first")
+            raise NotSupported("an advisory lock whose key differs in each run, as with the clock: compute it first")
         finally:
             self.locks.busy.clear()
             await self.locks.release_unused()
 
     def _send_notices(self, notices: list[dict[str, str]]) -> None:
-        for each in notices:
-            self.warn(**{"message": "", **each})
+        left_out = [notice for notice in notices if notice.get("sqlstate") == LEFT_OUT]
+        for notice in notices:
+            if notice not in self._left_out:  # pg_dump would get it with each of its queries
+                self.warn(**{"message": "", **notice})
+        self._left_out = left_out or self._left_out
 
     async def _apply_effects(self, command: SqlCommand, found: list[Effect]) -> None:
         for each in found:
@@ -427,6 +442,7 @@ class TransactionManager:
             if WRITES not in error.info.detail or is_read_only:
                 raise
             statement.writes = True
+            statement.random_seed = error.info.detail.get(RANDOM_SEED, "")
             return await self._run_one_shot(block, command._replace(kind=WRITE), statement)
         block.snapshot = block.snapshot or (reply.ts if reply.shards and request.needs_snapshot_ts else 0)
         return result_sets.results_of(reply)[0]
@@ -628,10 +644,9 @@ class TransactionManager:
                 self._configure(block.txn)
                 if last:
                     await block.txn.submit(list(last))
-                self.interrupts.check_not_abandoned()
                 block.txn.fence = self.locks.fence
                 block.txn.commit_lock_timeout_ms = self._settings.timeouts_ms[guc.LOCK_TIMEOUT]
-                reply = await block.txn.commit()
+                reply = await self.interrupts.commit(block.txn)
             self._settings.server_values[guc.LAST_TRANSACTION], block.commit_ts = reply.id, reply.commit_ts
         except StoreError as error:
             self._priority = str(error.info.detail.get("age", ""))

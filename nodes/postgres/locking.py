@@ -1,0 +1,55 @@
+"""Passes the table locks and the lock timeouts of code on to the gateway (setup/43-locks.sql, decision 021).
+
+A run stops at a LOCK TABLE whose outcome it does not know. Once the run has had all its rows up to there, the gateway
+requests that lock, and repeats the run with the outcome. So no branch that the code would not take locks a table.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+import msgspec
+
+from nodes.sql.schema import Lock, TableDef
+
+ACCESS_SHARE = "access share"
+# Each of PostgreSQL's modes gets the weakest one of the shards that excludes at least as much.
+_SHARD_MODES = {
+    ACCESS_SHARE: "IS",
+    "row share": "IS",
+    "row exclusive": "IX",
+    "share update exclusive": "SIX",
+    "share": "S",
+    "share row exclusive": "SIX",
+    "exclusive": "X",
+    "access exclusive": "X",
+}
+_TIMEOUT_CLAUSE = re.compile(r"^ SET lock_timeout TO '(.*)'$", re.M)
+_DURATION = re.compile(r"\s*(\d*\.?\d+)\s*(us|ms|s|min|h|d|)\s*")
+_UNIT_MS = {"us": 0.001, "": 1, "ms": 1, "s": 1_000, "min": 60_000, "h": 3_600_000, "d": 86_400_000}
+
+
+class TableLockRequest(msgspec.Struct, array_like=True, frozen=True):
+    """`oid` is the embedded PostgreSQL's id of the table, and `mode` is one of PostgreSQL's, in lower case."""
+
+    oid: str
+    mode: str
+    is_nowait: bool
+    table: TableDef | None = None
+
+    @property
+    def key(self) -> str:
+        """Returns the name under which the next run looks up the outcome."""
+        return f"{self.oid} {self.mode}"
+
+    def lock_on(self, table: TableDef) -> Lock:
+        return Lock(table.id, b"", _SHARD_MODES[self.mode])
+
+
+def lock_timeout_ms(routines: Iterable[TableDef], assigned: Iterable[str]) -> int:
+    """Returns the shortest timeout among the routines' SET clauses and the `assigned` values, or 0."""
+    heads = [routine.script.partition("\nAS $")[0] for routine in routines]
+    values = [*assigned, *[value for head in heads for value in _TIMEOUT_CLAUSE.findall(head)]]
+    durations = [round(float(match[1]) * _UNIT_MS[match[2]]) for match in map(_DURATION.fullmatch, values) if match]
+    return min(filter(None, durations), default=0)
