@@ -9,10 +9,13 @@ from typing import Any
 import psycopg
 import pytest
 
+from tests.support.backups import back_up, restore_from
 from tests.support.sql_server import PASSWORD, SqlServer
+from tests.support.waiting import eventually
 from txstore.errors import BadRequest
 from txstore.protocol.requests import PageRequest, Request, Statement
 from txstore.protocol.roles import FIRST_USER
+from txstore.server.backups.targets import Target
 
 Connection = psycopg.Connection[Any]
 
@@ -207,3 +210,65 @@ def test_explain_of_a_function_that_writes_gives_a_plan_and_changes_nothing(admi
         CREATE FUNCTION note(int) RETURNS int LANGUAGE sql AS 'INSERT INTO log (n) VALUES ($1) RETURNING n'""")
     assert admin.execute("EXPLAIN SELECT note(1)").fetchall()
     assert admin.execute("TABLE log").fetchall() == []
+
+
+def test_a_role_locks_only_the_tables_that_it_may_write(admin, mallory):
+    admin.execute("CREATE TABLE prices (n int); GRANT SELECT ON prices TO mallory")
+    mallory.execute("CREATE VIEW mine.prices AS TABLE prices; CREATE VIEW mine.named AS SELECT 'prices'::regclass")
+    for db, table in ((mallory, "prices"), (mallory, "mine.prices"), (admin, "pg_authid")):
+        with pytest.raises(psycopg.errors.InsufficientPrivilege), db.transaction():
+            db.execute(f"LOCK {table}")
+    with mallory.transaction(), admin.transaction():
+        mallory.execute("LOCK mine.named")
+        admin.execute("LOCK prices NOWAIT")
+
+
+def test_a_role_cannot_hold_off_its_revoke(admin, mallory):
+    admin.execute("CREATE TABLE shared (id int PRIMARY KEY); GRANT SELECT ON shared TO PUBLIC")
+    mallory.execute("BEGIN; TABLE shared")
+    admin.execute("REVOKE SELECT ON shared FROM PUBLIC")
+    with pytest.raises(psycopg.errors.SerializationFailure):
+        mallory.execute("COMMIT")
+
+
+def test_slow_statements_do_not_stop_their_role_and_only_an_administrator_ends_them(server, admin, mallory):
+    assert mallory.execute("SELECT pg_terminate_backend(%s)", [admin.info.backend_pid]).fetchone() == (False,)
+    with ThreadPoolExecutor(2) as pool, server.cluster.client() as client:
+        sleepers = [server.connect("mallory", dbname="intrusion") for _ in range(2)]
+        sleeps = [pool.submit(db.execute, "SELECT pg_sleep(1000)") for db in sleepers]
+        eventually(lambda: str(client.running()).count("pg_sleep") >= 2)
+        assert mallory.execute("SELECT upper(md5('')) <> ''").fetchone() == (True,)
+        for db in sleepers:
+            assert admin.execute("SELECT pg_terminate_backend(%s)", [db.info.backend_pid]).fetchone() == (True,)
+        assert [sleep.exception().sqlstate for sleep in sleeps] == ["57P01"] * 2
+
+
+def test_an_upsert_of_an_ordinary_role_finds_a_generated_key(mallory):
+    mallory.execute("SET search_path = mine")
+    mallory.execute(
+        "CREATE TABLE mails (id int, mail text, folded text GENERATED ALWAYS AS (lower(mail)) STORED UNIQUE)"
+    )
+    mallory.execute("INSERT INTO mails VALUES (1, 'Ann')")
+    mallory.execute("INSERT INTO mails VALUES (2, 'ANN'), (3, 'ann') ON CONFLICT (folded) DO UPDATE SET mail = 'was'")
+    assert mallory.execute("SELECT id, mail FROM mails ORDER BY id").fetchall() == [(1, "was"), (3, "ann")]
+
+
+def test_a_restore_runs_no_code_and_keeps_the_owner_and_the_stored_values(server, admin, mallory, tmp_path):
+    mallory.execute("""SET search_path = mine; CREATE TYPE state AS ENUM ('void');
+        CREATE FUNCTION twice(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+            AS $$ BEGIN ASSERT to_regrole('restoring') IS NULL; RETURN 2 * n; END $$;
+        CREATE TABLE bill (n int, state state, gross int GENERATED ALWAYS AS (twice(n)) STORED);
+        CREATE UNIQUE INDEX ON bill (twice(n)) WHERE n > 1; CREATE INDEX ON bill (abs(n));
+        INSERT INTO bill VALUES (1, 'void'), (2, 'void'); GRANT SELECT ON bill TO PUBLIC""")
+    with server.cluster.client() as client:
+        archive = back_up(client, tmp_path)
+        mallory.execute("""DROP TABLE bill; ALTER TYPE state RENAME VALUE 'void' TO 'cancelled';
+            CREATE OR REPLACE FUNCTION twice(n int) RETURNS int IMMUTABLE RETURN 3 * n""")
+        admin.execute("CREATE ROLE restoring")
+        restore_from(client, archive, Target(table="mine.bill", database="intrusion"), "before")
+        admin.execute("DROP ROLE restoring")
+    assert mallory.execute("SELECT relacl FROM pg_class WHERE relname = 'before'").fetchone() == (None,)
+    with pytest.raises(psycopg.errors.UniqueViolation):
+        mallory.execute("INSERT INTO before VALUES (2)")
+    assert sorted(mallory.execute("DELETE FROM before RETURNING *")) == [(1, "void", 2), (2, "void", 4)]
+    assert mallory.execute("INSERT INTO before VALUES (2) RETURNING gross, twice(n)").fetchone() == (4, 6)

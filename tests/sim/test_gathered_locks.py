@@ -57,6 +57,8 @@ CASES = {
     "index range": LockCase("SELECT * FROM orders WHERE owner > 1", [ORDER(9, 3), TOTAL(2)], [TOTAL(1)]),
     "index for update": LockCase(BY_MAIL("a") + " FOR UPDATE", [OWNER(1), BY_MAIL("a")], [OWNER(2), ADD_OWNER(9, "z")]),
     "update by an index": LockCase("UPDATE orders SET total = 1 WHERE owner = 1", [ORDER(9, 1), JOIN], [ORDER(9, 2)]),
+    "LOCK TABLE": LockCase("LOCK stock", [ITEM(1), ITEM(2), STOCK(9)], [CREDIT(2)]),
+    "LOCK TABLE to share": scans_stock("LOCK stock IN SHARE MODE"),
     # A write locks its entries.
     "insert": LockCase(
         ADD_OWNER(9, "z"), [ADD_OWNER(8, "z"), BY_MAIL("z"), OWNER(9)], [ADD_OWNER(8, "y"), BY_MAIL("a")]

@@ -11,8 +11,9 @@ import re
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -22,6 +23,7 @@ from psycopg.types.array import ArrayLoader
 
 from tests.support.cluster import drop_everything, running_cluster
 from tests.support.reference import reference
+from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_MS
 from txstore.client import Cluster, Transaction
 from txstore.errors import StoreError
@@ -78,6 +80,7 @@ class QueryOutcome(NamedTuple):
 
 class PostgresClient:
     def __init__(self, address: str) -> None:
+        self.address = address
         self.connection = psycopg.connect(
             address, autocommit=True, cursor_factory=psycopg.RawCursor, prepare_threshold=None
         )
@@ -149,9 +152,11 @@ def as_text(value: Any) -> str | None:
 
 
 class StoreClient:
-    """Also takes the statements that control a transaction, and turns them into calls of the client."""
+    """Also takes the statements that control a transaction, and turns them into calls of the client.
+    `sql_server` starts one for its node at the first call."""
 
-    def __init__(self, client: Cluster) -> None:
+    def __init__(self, client: Cluster, sql_server: Callable[[], SqlServer] | None = None) -> None:
+        self.sql_server = sql_server
         self.client = client
         self.transaction: Transaction | None = None
 
@@ -236,8 +241,9 @@ def store(constants: Sequence[str] = (), history_kept_ms: int = HISTORY_KEPT_MS)
     with (
         running_cluster(Path(tempfile.mkdtemp(prefix="txstore-sql-")), nodes=1, replicas=1, **options) as cluster,
         cluster.client() as client,
+        ExitStack() as servers,
     ):
-        yield StoreClient(client)
+        yield StoreClient(client, cache(lambda: servers.enter_context(SqlServer(cluster))))
 
 
 @contextmanager

@@ -175,7 +175,10 @@ def test_no_function_of_the_embedded_database_can_change_anything(store):
     """Users can call every function that is not revoked. PostgreSQL lets only volatile ones write."""
     volatile = "SELECT proname FROM pg_proc WHERE proname LIKE 'txstore%' AND prokind = 'f' AND provolatile = 'v'"
     volatile += " AND has_function_privilege(oid, 'EXECUTE')"
-    assert store.execute(volatile).rows == []
+    random = ["random_block", "random_bytes", "repeatable_sample", "repeatable_uuid"]
+    built_in = ["array_sample", "array_shuffle", "gen_random_uuid", "uuidv4", "uuidv7"]
+    reviewed = {"lock_table", "number_planning", *random, *[f"real_{name}" for name in built_in]}
+    assert {name.removeprefix("txstore_") for (name,) in store.execute(volatile).rows} == reviewed
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,8 @@ from tests.support.backups import back_up, restore_from
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS
 from txstore.protocol.requests import Request, Statement
+from txstore.protocol.versions import SavedRows
+from txstore.server.backups.restore import write_rows
 
 LONG, HUGE = (random.Random(1).randbytes(size).hex() for size in (1_500, 10_000))  # they cannot be compressed
 DEFAULTS = {
@@ -142,8 +144,8 @@ def violating_rows(store: StoreClient) -> StoreClient:
         "CREATE INDEX ON t USING gin ((ARRAY[note::int])) WHERE id > 0",
     ]
     store.client.execute_many([(sql, []) for sql in schema])
-    row = {"url": LONG, "id": 1, "note": LONG, "doc": "1", "due": "2001-01-01", "a": None, "at": "2001-01-01"}
-    store.client.load("t", [row], is_restore=True)
+    row = {"url": LONG, "id": "1", "note": LONG, "doc": "1", "due": "2001-01-01", "a": None, "at": "2001-01-01"}
+    write_rows(store.client, "t", SavedRows(list(row), [list(row.values())]))
     store.execute("INSERT INTO t (url, id) VALUES ('b', 2)")
     return store
 

@@ -13,19 +13,22 @@ import re
 from dataclasses import dataclass
 
 import pytest
+from msgspec.structs import replace
 
 from nodes.core.txn.messages import SnapshotRead, SnapshotRows
+from nodes.core.txn.participant.execution import PREEMPT_TICKS, WOUND_AGAIN_TICKS
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import InsertPlan, SearchPlan
 from nodes.sql.schema import SKIP_LOCKED, TableDef
 from nodes.sql.shard_map import ShardMap
-from tests.core.txn.fakes import GATEWAY_NODE, new_id
+from tests.core.txn.fakes import CLUSTER, GATEWAY_NODE, execute, new_id, step_of
 from tests.core.txn.sql_shard import LINES, SqlShard
 from tests.sim.workloads.operations import DDL_TABLES, SCHEMA, OperationMix, statement
 from tests.sim.workloads.random_sql import SqlGenerator, draw_table
 from tests.support.embedded_postgres import Schema
 from txstore.errors import NotSupported
+from txstore.protocol import ids
 from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement
 
@@ -233,7 +236,6 @@ CASES = {
 # PostgreSQL supports these, and the planner refuses them. When you implement one, give it a test of its locks, and make
 # the simulator generate it.
 REFUSED = {
-    "LOCK": "LOCK TABLE lines IN SHARE MODE",
     "COPY": "COPY lines FROM STDIN",
     "SKIP LOCKED in a join": "SELECT * FROM lines JOIN lines o USING (a) FOR UPDATE SKIP LOCKED",
 }
@@ -365,3 +367,15 @@ def _session_shapes() -> set[str]:
     return {
         shape_of(schema, statement(word, [1])) for word in ("lock", "lock_nowait", "share_range", "lock_range", "claim")
     }
+
+
+@pytest.mark.parametrize(("owner", "is_aborted"), [(7, True), (8, False), (0, False)])
+def test_a_revoke_aborts_only_the_transactions_of_those_who_lose_a_privilege(owner: int, is_aborted: bool) -> None:
+    shard = SqlShard()
+    holder = ids.new_txn_id(5, GATEWAY_NODE, 1, 1, "c2", CLUSTER, owner)
+    shard.receive(replace(step_of(holder, 1, shard.fragment(READ + IN_1_1_X)), is_interactive=True))
+    shard.receive(execute(SECOND, replace(shard.fragment("GRANT SELECT ON lines TO PUBLIC"), preempted_users=(7,))))
+    shard.advance(PREEMPT_TICKS - 1)
+    assert shard.locks.is_waiting(SECOND)
+    shard.advance(WOUND_AGAIN_TICKS)
+    assert shard.locks.is_waiting(SECOND) == bool(shard.held(holder)) != is_aborted

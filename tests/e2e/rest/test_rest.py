@@ -215,7 +215,7 @@ INVALID: dict[str, tuple[str, list[Any], int, str, str]] = {
     ),
     "division by zero": ("UPDATE accounts SET balance = balance / 0", [], 400, "bad_request", "22012"),
     "transaction control": ("COMMIT", [], 400, "not_supported", "0A000"),
-    "a refused verb": ("LOCK TABLE accounts", [], 400, "not_supported", "0A000"),
+    "a refused verb": ("CLUSTER accounts", [], 400, "not_supported", "0A000"),
     "a table dropped among others": ("DROP TABLE accounts", [], 400, "not_supported", "25001"),
     "DDL among others": ("CREATE TABLE late (id INT PRIMARY KEY)", [], 400, "not_supported", "25001"),
     "the key exists": (INSERT, [2, 1, "n"], 409, "constraint", "23505"),

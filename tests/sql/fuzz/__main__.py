@@ -15,6 +15,7 @@ from tests.sql.fuzz.inline import InlineRound
 from tests.sql.fuzz.migrations import MigrationRound
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, TINY_LIMITS, MismatchError, Round, shortened
 from tests.sql.fuzz.storage import StorageRound
+from tests.support import programs
 
 KINDS = {each.NAME: each for each in (Round, StorageRound, InlineRound, MigrationRound, CodeRound)}
 
@@ -26,6 +27,7 @@ def main() -> int:
     parser.add_argument("--trace", action="store_true", help="print the writes and schema changes before a difference")
     parser.add_argument("--only", choices=KINDS, help="run only this kind of round")
     arguments = parser.parse_args()
+    programs.put_on_path()
     counts, failures, started = Counter[str](), 0, time.monotonic()
     kinds = [arguments.only] if arguments.only else KINDS
     rounds = ((seed, kind) for seed in itertools.count(arguments.seed) for kind in kinds)

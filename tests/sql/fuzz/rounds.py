@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from tests.sql import reloading
 from tests.sql.differential import REFUSED, DatabasePair, QueryOutcome, difference
 from tests.sql.fuzz.feeds import FeedCopy
 from tests.sql.fuzz.queries import QueryGenerator
@@ -83,6 +84,8 @@ class Round:
                 self._compare_snapshots(table)
             log.extend()
             self._compare_backup(archive)
+        if faults := reloading.find_faults(self._databases.ours.sql_server(), self._databases.theirs.address):
+            raise self._mismatch("\n".join(map(": ".join, faults.items())))
 
     def _execute(self) -> None:
         self._set_up()

@@ -15,17 +15,20 @@ import time
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 import psycopg
 from psycopg.conninfo import make_conninfo
 
 from nodes.workers.priority import KEEP_PRIORITY
+from tests.sql import reloading
 from tests.sql.suites import isolation, regression, source
 from tests.sql.suites.sessions import DIFFERENT, EQUAL, Database, Outcome
+from tests.support import programs
 from tests.support.cluster import ROOT
 from tests.support.reference import reference
-from tests.support.sql_server import serve_sql
+from tests.support.sql_server import SqlServer, serve_sql
 
 KNOWN_DIFFERENCES = Path(__file__).with_name("differences.toml")
 LOGS = ROOT / "build" / "sql-suites"
@@ -46,6 +49,12 @@ def tally(name: str, outcomes: Iterator[Outcome]) -> Counter[str]:
     return counts
 
 
+def _reloaded(server: SqlServer, shadow: Database) -> Iterator[Outcome]:
+    """The subject has the whole fault, so that a known one does not hide another."""
+    for step, fault in reloading.find_faults(server, shadow.address).items():
+        yield Outcome(DIFFERENT, fault, step)
+
+
 def _like_the_store(address: str) -> Database:
     with psycopg.connect(address, autocommit=True) as connection:
         connection.execute("CREATE DATABASE txstore")
@@ -60,6 +69,7 @@ def main() -> int:
     parser.add_argument("--permutations", type=int, default=6, help="how many to run of each isolation file")
     arguments = parser.parse_args()
     folder, statements, permutations = arguments.source or source.fetch(), Counter[str](), Counter[str]()
+    programs.put_on_path()
     LOGS.mkdir(parents=True, exist_ok=True)
     os.environ[KEEP_PRIORITY] = "1"  # otherwise long statements time out on a busy host
     shape = {"nodes": 1, "replicas": 1, "shards": 2, "constants": {"history_kept_ms": 60_000}}
@@ -75,7 +85,8 @@ def main() -> int:
             if (spec := folder / "isolation" / "specs" / f"{name}.spec").exists():
                 permutations += tally(name, isolation.run(spec, *databases, arguments.permutations))
             else:
-                statements += tally(name, regression.run(folder / "regress", name, *databases, untouched))
+                outcomes = regression.run(folder / "regress", name, *databases, untouched)
+                statements += tally(name, chain(outcomes, _reloaded(server, shadow=databases[1])))
         for title, counts in (("regression statements", statements), ("isolation permutations", permutations)):
             print(f"\n{counts.total():7,} {title}", *(f"{n:7,}   {each}" for each, n in counts.most_common()), sep="\n")
     print(f"\n{LOGS.relative_to(ROOT)} has each refusal and each difference.")
