@@ -28,7 +28,7 @@ from nodes.postgres.database import MAX_DEAD_ROWS, EmbeddedDatabase
 from nodes.postgres.evaluation import EvaluateGathered, Evaluation, GatherResult, as_changes, read_sequences
 from nodes.postgres.locking import TableLockRequest, lock_timeout_ms
 from nodes.postgres.nested_privileges import NestedPrivileges
-from nodes.postgres.permission_checks import refuse_explaining_barriers
+from nodes.postgres.permission_checks import acting_roles, refuse_explaining_barriers
 from nodes.postgres.privileges import as_json
 from nodes.postgres.recorder import NEXTVAL, OWN_TIMES_SQL, SETVAL, EventRecorder, Recorder
 from nodes.postgres.replay import Replayed, ReplayRecorder
@@ -394,6 +394,13 @@ class _Run(Evaluation):
             loader.refuse_unstable(self._database, stored.table)
         loader.refuse_unstable_keys(self._database, self._written, self._plan.times, only_written=True)
         super()._add_changes(found, before)
+
+    def _acting_roles(self) -> set[int]:
+        database = self._database
+        ids = [*self._recorder.functions, *[id for printed in self._recorder.plans for id in relations_in(printed)]]
+        used = database.with_named([*self._code, *filter(None, map(database.entry_of, ids))])
+        deferring = [database.roles.by_name.get(event.role) for event in self._discovery.events]
+        return acting_roles(database, self._plan, used) | {role.id for role in deferring if role}
 
     def _aside(self, script: str) -> list[list[str]]:
         """Runs our own query between `enter` and `leave`."""

@@ -17,7 +17,7 @@ import msgspec
 
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES, is_overflow, overflow
-from nodes.postgres import effects, loader, public_schema
+from nodes.postgres import effects, loader, permission_checks, public_schema
 from nodes.postgres.bodies import written_body
 from nodes.postgres.connection import (
     CHUNK_ROWS,
@@ -508,7 +508,14 @@ class Evaluation:
             loader.restore_hidden_keys(table, removed, gathered)
             loader.assign_hidden_keys(table, added, key_prefix)
             loader.keep_hidden_keys(self._database.connection, table, removed, added)
-        return as_changes(stored, removed, added)
+        deltas = as_changes(stored, removed, added)
+        if not self._database.is_admin:
+            permission_checks.refuse_unauthorized(self._database, self._acting_roles(), deltas[table.id])
+        return deltas
+
+    def _acting_roles(self) -> set[int]:
+        used = [self._database.entries.by_name[name] for name, _, _ in self._work.gathered.entries]
+        return permission_checks.acting_roles(self._database, self._plan, used)
 
 
 def _left_out_notice(database: EmbeddedDatabase, name: str) -> dict[str, str]:

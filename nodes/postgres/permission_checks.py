@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.postgres.privileges import OWNED_KINDS
 from nodes.sql import tree
 from nodes.sql.catalog import closure
-from nodes.sql.plan import Plan
+from nodes.sql.gather.changes import TableDelta
+from nodes.sql.plan import GatherPlan, Plan
 from nodes.sql.privileges import DENIED_WRITE, ROLES_ENTRY
 from nodes.sql.schema import TABLE, VIEW, TableDef
 from nodes.sql.tree import Node
@@ -54,6 +55,25 @@ def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str
     for table in [entry for entry in closure(barriers, entries.dependencies) if entry.kind == TABLE]:
         if not database.roles.holds(database.context.role_id, "SELECT", table, entries.database):
             raise NotSupported("EXPLAIN of a security_barrier view without SELECT on its tables: ask its owner")
+
+
+def acting_roles(database: EmbeddedDatabase, plan: GatherPlan, used: Iterable[TableDef]) -> set[int]:
+    """Returns the role of a statement, and the owners of its views, its definers and the tables of its cascades."""
+    acting = [entry for entry in used if entry.kind == VIEW or "SECURITY DEFINER" in entry.script]
+    cascades = [key for key in plan.references if key.detail.has_action and key.parent in plan.written]
+    acting += [database.entries.by_name[plan.tables[key.child].table.name] for key in cascades]
+    return {plan.context.role_id, *[database.roles.effective(entry.privileges).owner for entry in acting]}
+
+
+def refuse_unauthorized(database: EmbeddedDatabase, roles: set[int], delta: TableDelta) -> None:
+    """Raises BadRequest unless one of the roles may make the change. It does not rely on the embedded PostgreSQL."""
+    table = database.entries.by_name[delta.table.name]
+    if database.context.refilled == table.sql_name:
+        return
+    for changed_rows, privileges in ((delta.removed, ("UPDATE", "DELETE")), (delta.added, ("UPDATE", "INSERT"))):
+        permitted = (database.roles.may_write(role, privileges, table, database.entries.database) for role in roles)
+        if changed_rows and not any(permitted):
+            raise BadRequest(f"permission denied for table {table.short_name}", sqlstate="42501")
 
 
 def _writes(database: EmbeddedDatabase, node: Node) -> bool:

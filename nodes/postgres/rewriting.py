@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
-from itertools import chain, pairwise
+from itertools import accumulate, chain, pairwise
 
 from nodes.postgres.connection import FIRST_USER_ID, PostgresConnection, quote_literal
 from nodes.sql import text, tree
@@ -22,7 +22,7 @@ from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
 _RELATIVE_TIME_VALUE = re.compile(rb"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
 _CONVERTS_TEXTS = re.compile("_to_record|populate_record|xmltable", re.I)
-_TESTS_TEXTS = re.compile("pg_input_|_record_valid|json_(value|query|table)", re.I)
+_TESTS_TEXTS = re.compile(r"(pg_input_\w+|_record_valid|json_(value|query|table))\s*\(", re.I)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
 _BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
 _TIME_CAST = re.compile(r"\s*::\s*(date|time(stamp)?(tz)?)\b", re.I)
@@ -37,6 +37,8 @@ _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ran
 _KEYWORDS = re.compile(
     r"\b(current_(timestamp|date|time|user|role|catalog|schema)|localtime(stamp)?|(session_)?user)\b", re.I | re.ASCII
 )
+_BEFORE_VARIABLE = ("declare", ";", "for", "foreach")
+_AFTER_ALIAS = (",", ")", ";", "", "from", "into", "where", "union", "order", "loop")
 _BEFORE_EXPRESSION = frozenset((
     "all", "and", "assert", "between", "both", "by", "case", "default", "distinct", "else", "elseif", "elsif", "from",
     "having", "if", "ilike", "in", "join", "like", "next", "not", "on", "or", "passing", "perform", "placing", "return",
@@ -87,15 +89,22 @@ def code_with_calls(code: str) -> str:
 
 def _is_expression(lexemes: list[str], at: int) -> bool:
     """Returns False for the name of a variable or an alias. The sandbox refuses a keyword that this misses."""
-    first = at
-    while first > 2 and lexemes[first - 1] == ",":
-        first -= 2
-    is_assigned = lexemes[at + 1] in (":", ".") or lexemes[first - 1] in ("into", "strict")
     previous = lexemes[at - 1]
+    if previous in _BEFORE_VARIABLE or _is_target_of_into(lexemes, at):
+        return False
+    if lexemes[at + 1] not in _AFTER_ALIAS or _is_target_of_into(lexemes, at - 1):
+        return True
     if previous == ")":
-        opening = max([before for before in range(at) if lexemes[before] == "("], default=0)
+        depths = accumulate([(lexeme == ")") - (lexeme == "(") for lexeme in reversed(lexemes[:at])])
+        opening = at - next((distance for distance, depth in enumerate(depths, 1) if not depth), at)
         return lexemes[opening - 1] in ("on", "operator")  # as in DISTINCT ON (…)
-    return not is_assigned and (previous in _BEFORE_EXPRESSION or _OPERATOR.fullmatch(previous) is not None)
+    return previous in _BEFORE_EXPRESSION or _OPERATOR.fullmatch(previous) is not None
+
+
+def _is_target_of_into(lexemes: list[str], at: int) -> bool:
+    while at > 2 and lexemes[at - 1] in (",", "."):
+        at -= 2
+    return lexemes[at - 1] in ("into", "strict")
 
 
 def script_with_calls(script: str) -> str:

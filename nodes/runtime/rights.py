@@ -153,6 +153,7 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
     if statement.now_us or statement.statement_us or statement.drawn or statement.session or statement.fires_triggers:
         raise Forbidden("an application may not choose the time, values of sequences or its session; nothing happened")
     _require(application, READ)
+    statement.random_seed = statement.random_seed.without_secrets()  # or it could have them drawn twice
     statement.lacks = tuple([right for right in (WRITE, SCHEMA) if right not in application.rights])
     statement.context = replace(statement.context, session_role_id=role_of(application.rights))
     return statement

@@ -19,9 +19,11 @@ from txstore.protocol.effects import Effect
 from txstore.protocol.requests import (
     DEFAULT_CONTEXT,
     DEFAULT_TIMES,
+    NO_SEED,
     Column,
     Description,
     PageRequest,
+    RandomSeed,
     StatementContext,
     TimeSettings,
 )
@@ -355,7 +357,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     values: list[Any]
     entries: list[tuple[str, int, int]]
     page: PageRequest | None = None
-    random_seed: str = ""
+    random_seed: RandomSeed = NO_SEED
     statement_us: int = 0
     session: str = ""
     lock_timeout_ms: int = 0

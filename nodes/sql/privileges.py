@@ -8,6 +8,7 @@ One entry of the catalog has all roles. A cluster that stores no users lacks it,
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import product
 
 from msgspec.structs import replace
 
@@ -38,6 +39,7 @@ from txstore.protocol.roles import (
     PUBLIC,
     READ_ALL,
     READER,
+    WRITE_ALL,
     WRITER,
     Acl,
     Grant,
@@ -127,6 +129,12 @@ class Roles:
         own = [Privileges(table.privileges.owner, acls.get(table.columns[at].name, ())) for at in columns]
         has_columns = all(self.holds(role, "SELECT", replace(table, privileges=each), database) for each in own)
         return has_columns or self.holds(role, "SELECT", table, database)
+
+    def may_write(self, role: int, privileges: tuple[str, ...], table: TableDef, database: TableDef) -> bool:
+        """Returns whether the role has one of these privileges on the table, or on any of its columns."""
+        columns = [replace(table, privileges=replace(table.privileges, acl=acl)) for _, acl in table.privileges.columns]
+        grants = product(privileges, [table, *columns])
+        return WRITE_ALL in self.of(role) or any(self.holds(role, name, entry, database) for name, entry in grants)
 
     def users_losing(self, old: Privileges, new: Privileges) -> set[int]:
         """Returns the numbers of the users who may lose a privilege by this change, and perhaps ALL_APPLICATIONS."""

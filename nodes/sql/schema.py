@@ -443,7 +443,14 @@ class FeedScan(msgspec.Struct, array_like=True, frozen=True):
     identity: list[int] = []
 
 
-ALL_APPLICATIONS = -1  # among `preempted_users`; the id of a transaction does not tell the role of an application
+ALL_APPLICATIONS = -1  # as a user; the id of a transaction does not tell the role of an application
+
+
+class Revocation(msgspec.Struct, array_like=True, frozen=True):
+    """A change takes privileges on the `entries` with these ids from the `users`, so it does not wait long for them."""
+
+    entries: tuple[int, ...]
+    users: tuple[int, ...]
 
 
 class Fragment(msgspec.Struct, array_like=True):
@@ -470,7 +477,7 @@ class Fragment(msgspec.Struct, array_like=True):
     spills_ddl: bool = False  # the `ddl` takes effect for the transaction's next step, and not only at its commit
     absent: tuple[str, ...] = ()  # the plan is stale if an entry has one of these names
     needs_rows: bool = False  # on an empty table it does nothing and returns nothing, so a shard may skip it
-    preempted_users: tuple[int, ...] = ()  # it takes privileges from them, so it waits only briefly for their locks
+    revocation: Revocation | None = None
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

@@ -219,8 +219,19 @@ def test_a_role_locks_only_the_tables_that_it_may_write(admin, mallory):
         with pytest.raises(psycopg.errors.InsufficientPrivilege), db.transaction():
             db.execute(f"LOCK {table}")
     with mallory.transaction(), admin.transaction():
-        mallory.execute("LOCK mine.named")
-        admin.execute("LOCK prices NOWAIT")
+        mallory.execute("""LOCK mine.named; CREATE FUNCTION mine.lock() RETURNS bool LANGUAGE plpgsql
+            AS $$ BEGIN RETURN txstore_lock_table('mine.filled', 'exclusive', false); END $$""")
+        mallory.execute("CREATE MATERIALIZED VIEW mine.filled AS WITH unused AS (TABLE prices) SELECT mine.lock()")
+        admin.execute("LOCK prices IN SHARE MODE NOWAIT")
+
+
+def test_a_caller_cannot_compute_the_random_values_of_a_definer(admin, mallory):
+    admin.execute(
+        "CREATE FUNCTION theirs() RETURNS bytea SECURITY DEFINER LANGUAGE sql AS $$ SELECT txstore_keyed_hash('') $$"
+    )
+    assert mallory.execute("SELECT theirs() = theirs(), theirs() = txstore_keyed_hash('')").fetchone() == (True, False)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        mallory.execute("SELECT theirs(), txstore_real_current_setting('session_preload_libraries')")
 
 
 def test_a_role_cannot_hold_off_its_revoke(admin, mallory):

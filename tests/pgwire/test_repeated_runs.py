@@ -87,6 +87,9 @@ def test_code_sees_the_names_ids_and_times_of_its_transaction(server, database):
         SELECT prosrc FROM pg_proc, audit WHERE proname = 'renew'
         BEGIN; DECLARE c CURSOR FOR SELECT id FROM task AS t ORDER BY id FOR UPDATE
         UPDATE task SET n = 1 WHERE id = 2; FETCH ALL c; COMMIT
+        BEGIN; DECLARE c CURSOR FOR SELECT id AS md5 FROM task ORDER BY md5 FOR UPDATE; SAVEPOINT s
+        DELETE FROM task WHERE id = 2; FETCH c; ROLLBACK TO s; FETCH c; COMMIT
+        DO $$ DECLARE d date; BEGIN SELECT INTO d current_date; PERFORM DISTINCT ON (abs(1)) current_date; END $$
     """
     assert not differences(server, database, script)
 
@@ -102,6 +105,7 @@ def test_all_runs_get_the_same_random_values(server, connection):
     with server.cluster.client() as client:
         assert str(client.execute("EXPLAIN SELECT draw()").rows).count("Read tickets") == 1
     query = "SELECT gen_random_uuid(), draw() FROM generate_series(1, 2)"
+    assert connection.execute("SELECT array_sample(ARRAY[(1, 2), (1, 2)], 1)::text").fetchone() == ('{"(1,2)"}',)
     drawn = {id for _ in range(2) for id, _ in connection.execute(query)}
     assert [id.version for id in drawn] == [4] * 4
 

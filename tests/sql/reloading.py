@@ -18,11 +18,14 @@ from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S
 from txstore.errors import StoreError
 from txstore.server.backups.archive import BackupError
+from txstore.server.backups.dump import cluster_id
+from txstore.server.backups.targets import Target
 
 _PG_DUMP = ["pg_dump", "--schema-only", "--no-owner", "--no-acl"]
 # The store logs every table and has no storage parameters, and the tests replace PostgreSQL's schema public.
 _IGNORED = re.compile(
-    r"^(--|\\|COMMENT ON SCHEMA public |ALTER TABLE .* SET (STORAGE |COMPRESSION |\()).*|UNLOGGED |\nWITH \(.*\)(?=;)",
+    r"^(--|\\|COMMENT ON SCHEMA public |ALTER TABLE .* SET (STORAGE |COMPRESSION |\()).*|UNLOGGED |^ +(UN)?LOGGED$"
+    r"|\nWITH \(.*\)(?=;)",
     re.M,
 )
 
@@ -37,7 +40,8 @@ def find_faults(server: SqlServer, reference: str) -> dict[str, str]:
         try:
             archive = back_up(client, Path(folder))
             drop_everything(client)
-            restore_from(client, archive)  # it compares all rows, and refuses a store that is not empty
+            # This compares all rows, and refuses a store that is not empty.
+            restore_from(client, archive, Target(cluster=cluster_id(client)))
             faults["the dump after a restore"] = _difference(dumped, _dump(address))
             drop_everything(client)
         except (BackupError, StoreError) as error:

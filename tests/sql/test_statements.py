@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from nodes.postgres.evaluation import EvaluateGathered
 from nodes.postgres.worker import with_database
+from nodes.sql.gather.reads import ReadContext
 from tests.sql.differential import difference, gathered
 from tests.support.embedded_postgres import Schema
 from txstore.errors import ConstraintViolation, NotSupported, StoreError
-from txstore.protocol.requests import Column
+from txstore.protocol.requests import Column, StatementContext
+from txstore.protocol.roles import READER
 
 
 def refusal(store, sql, params=()) -> tuple[str, str]:
@@ -164,6 +167,16 @@ def test_a_refused_type_does_not_stay_in_the_plans_of_the_embedded_database():
     with pytest.raises(NotSupported):
         schema.change("CREATE TYPE quote_ident AS ENUM ('a')")
     schema.change("CREATE TABLE t (a INT)")
+
+
+@pytest.mark.parametrize(("privilege", "sqlstate"), [("INSERT", "42501"), ("DELETE", None)])
+def test_a_worker_checks_the_changes_that_the_embedded_database_has_made(monkeypatch, privilege, sqlstate):
+    schema = Schema("CREATE TABLE t (id INT PRIMARY KEY)", f"GRANT {privilege} ON t TO txstore_reader")
+    statement = schema.bind("WITH unused AS (SELECT) DELETE FROM t").gathered
+    statement.plan.context = StatementContext(role_id=READER)
+    monkeypatch.setattr("nodes.postgres.context.set_role_sql", lambda database: "")  # as after an escape
+    found = EvaluateGathered(ReadContext(0, schema.shards), statement, (), [[b"[[1]]"]], [], b"").run(schema.engine)
+    assert (found.error and found.error.sqlstate, bool(found.steps)) == (sqlstate, not sqlstate)
 
 
 def test_no_function_with_the_rights_of_the_superuser_looks_into_the_users_schema(store):

@@ -115,6 +115,29 @@ TRIGRAM_THRESHOLDS = {  # the settings of pg_trgm, with their defaults
 }
 
 
+class RandomSeed(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Decides the random values of a statement: those of random(), and the secrets such as UUIDs. The gateway chooses
+    each part that is empty."""
+
+    for_numbers: str = ""
+    for_secrets: str = ""
+
+    @classmethod
+    def of(cls, error: ErrorInfo) -> RandomSeed:
+        return cls(*error.detail.get(RANDOM_SEED, ()))
+
+    @property
+    def parts(self) -> list[str]:
+        """Returns it as the detail of an error."""
+        return [self.for_numbers, self.for_secrets]
+
+    def without_secrets(self) -> RandomSeed:
+        return RandomSeed(self.for_numbers)
+
+
+NO_SEED = RandomSeed()
+
+
 class Statement(msgspec.Struct, array_like=True):
     """`params` is a list for `$1` and `?`, or a dict for `:name`. `expect_rows` is -1 if any count is fine.
 
@@ -159,13 +182,13 @@ class Statement(msgspec.Struct, array_like=True):
     drawn: dict[int, tuple[int, bool, int]] | None = None  # see DRAWN in effects.py
     writes: bool = False  # a SELECT with functions of users counts as a write
     fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
-    random_seed: str = ""  # see RANDOM_SEED
+    random_seed: RandomSeed = NO_SEED  # see RANDOM_SEED
 
 
 def as_writes(statements: list[Statement], error: ErrorInfo) -> list[Statement]:
     """Returns what to send after an error with the detail WRITES."""
     writes = [msgspec.structs.replace(statement, writes=True) for statement in statements]
-    writes[max(0, error.statement)].random_seed = error.detail.get(RANDOM_SEED, "")
+    writes[max(0, error.statement)].random_seed = RandomSeed.of(error)
     return writes
 
 

@@ -149,7 +149,9 @@ class CodeExecutor(SpillingExecutor):
     def _require_writing(self, writes: bool) -> None:
         if writes and self._bound.reads_only and not self._bound.is_explained:
             message = "cannot write or lock rows in a read-only transaction"
-            raise BadRequest(message, sqlstate="25006", detail={WRITES: True, RANDOM_SEED: self._gathered.random_seed})
+            raise BadRequest(
+                message, sqlstate="25006", detail={WRITES: True, RANDOM_SEED: self._gathered.random_seed.parts}
+            )
 
     def _end_peeking(self) -> bool:
         """Returns whether SKIP LOCKED needs another run: with all free rows, or with only those that it has locked."""

@@ -56,7 +56,7 @@ from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import DRAWN, EFFECTS, NEEDS_LOCK, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RANDOM_SEED, Result
+from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RANDOM_SEED, RandomSeed, Result
 
 MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard
@@ -364,7 +364,8 @@ class GatherExecutor:
             found.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + found.effects
         if found.error is not None and NEEDS_LOCK in found.error.detail:
             found.error.detail[DRAWN] = ranges.blocks()
-            found.error.detail[RANDOM_SEED] = self._gathered.random_seed
+            # The key of the lock could tell the next run what this one has drawn.
+            found.error.detail[RANDOM_SEED] = self._gathered.random_seed.without_secrets().parts
         else:
             await ranges.store_setval(found.seq_states)
         if found.error is not None:
@@ -402,12 +403,15 @@ class GatherExecutor:
             self._spools.append(work.spool.directory)
         return work
 
-    def _random_key(self, seed: bytes) -> bytes:
+    def _random_key(self, fresh: bytes) -> bytes:
         """Is the same in each repeat of the statement, but not on its next page. No user can get that of another."""
         gathered = self._gathered
-        gathered.random_seed = gathered.random_seed or seed.hex()
-        message = msgspec.msgpack.encode([self._reads.user, gathered.random_seed, self._written_pages, gathered.page])
-        return hmac.digest(self._gateway.host.signing_secret, b"random values" + message, "sha512")
+        gathered.random_seed = RandomSeed(*[part or fresh.hex() for part in gathered.random_seed.parts])
+        key = b""
+        for purpose, part in zip(("numbers", "secrets"), gathered.random_seed.parts, strict=True):
+            message = msgspec.msgpack.encode([purpose, self._reads.user, part, self._written_pages, gathered.page])
+            key += hmac.digest(self._gateway.host.signing_secret, message, "sha256")
+        return key
 
     def _may_spool(self, prior_result: bytes) -> bool:
         return self._gathered.may_spool and not prior_result

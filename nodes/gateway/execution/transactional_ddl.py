@@ -235,7 +235,7 @@ class _TxnSchemaChanger(SchemaChanger):
         it is certain who advances that sequence."""
         txn = self._txn
         locks = fragment.locks
-        step = replace(NO_OP, preempted_users=fragment.preempted_users)
+        step = replace(NO_OP, revocation=fragment.revocation)
         sequences = {id: entry for id in ddl.ids if (entry := txn.catalog.table_of(id)) and entry.kind == SEQUENCE}
         if others := [each for each in locks if each.table not in sequences]:
             await txn.on_user_shards(replace(step, locks=others), self._deadline)

@@ -11,7 +11,7 @@ DECLARE locks jsonb := nullif(txstore_real_current_setting('txstore.table_locks'
     END IF;
     EXECUTE format('LOCK TABLE %s IN %s MODE', target, mode);
     FOR relation IN WITH RECURSIVE locked (id) AS (SELECT target::oid UNION
-            SELECT used[1]::oid FROM locked JOIN pg_rewrite ON ev_class = id,
+            SELECT used[1]::oid FROM locked JOIN pg_class AS c ON (c.oid, relkind) = (id, 'v') JOIN pg_rewrite ON ev_class = id,
                 regexp_matches(ev_action, ' :relid (\d+) :inh \w+ :relkind [rv] ', 'g') AS used)
         SELECT id, relname FROM locked JOIN pg_class ON oid = id WHERE id >= 1 << 30 AND relkind = 'r' ORDER BY id
     LOOP

@@ -5,15 +5,28 @@ CREATE PROCEDURE pg_catalog.txstore_set_random_key(key bytea) SECURITY DEFINER L
     SET search_path = pg_catalog, pg_temp AS $$
 DECLARE shown text; BEGIN
     shown := txstore_real_set_config('session_preload_libraries', key::text, true);
+    shown := txstore_real_set_config('txstore.has_random_key', 'on', true);
 END $$;
 
--- Returns 32 bytes that nobody can predict without that key, or NULL if there is none. random() serves as a counter
--- that no exception sets back.
-CREATE FUNCTION pg_catalog.txstore_random_block() RETURNS bytea SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$
-DECLARE key text := txstore_real_current_setting('session_preload_libraries'); BEGIN
-    IF NOT starts_with(key, '\x') THEN RETURN NULL; END IF;
-    RETURN sha256(key::bytea || float8send(random()) || float8send(random()));
+-- Anybody may call this aggregate, but not its parts. The first one reads the key as the superuser, and the second
+-- runs as the caller. So a role gets only its own values, and never those that a definer will get in the next run.
+CREATE FUNCTION pg_catalog.txstore_with_random_key(state bytea, input bytea) RETURNS bytea STABLE SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
+    RETURN txstore_real_current_setting('session_preload_libraries')::bytea || sha256(input);
+END $$;
+CREATE FUNCTION pg_catalog.txstore_hash_with_role(state bytea) RETURNS bytea STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ BEGIN RETURN sha256(state || namesend(CURRENT_USER)); END $$;
+REVOKE EXECUTE ON FUNCTION txstore_with_random_key, txstore_hash_with_role FROM PUBLIC;
+CREATE AGGREGATE pg_catalog.txstore_keyed_hash(bytea) (
+    STYPE = bytea, SFUNC = txstore_with_random_key, FINALFUNC = txstore_hash_with_role);
+
+-- Returns 32 bytes that nobody can predict, or NULL if there is no key. random() serves as a counter that no exception
+-- sets back. The stack of calls keeps the functions of one owner apart.
+CREATE FUNCTION pg_catalog.txstore_random_block() RETURNS bytea LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
+DECLARE stack text; BEGIN
+    IF txstore_real_current_setting('txstore.has_random_key', true) IS DISTINCT FROM 'on' THEN RETURN NULL; END IF;
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    RETURN (SELECT txstore_keyed_hash(float8send(random()) || float8send(random()) || textsend(stack)));
 END $$;
 
 -- Replaces the random bits of a UUID, and keeps its version, its variant and its time.
@@ -40,20 +53,10 @@ DECLARE bytes bytea := ''; BEGIN
     RETURN substr(bytes, 1, count);
 END $$;
 
--- Fills the result of array_shuffle or array_sample with other elements, which random() chooses.
-CREATE FUNCTION pg_catalog.txstore_repeatable_sample(drawn anyarray, source anyarray) RETURNS anyarray LANGUAGE plpgsql AS $$
-DECLARE position int := array_lower(drawn, 1); chosen int; BEGIN
-    IF position IS NULL THEN RETURN drawn; END IF;
-    FOR chosen IN SELECT * FROM generate_subscripts(source, 1) ORDER BY random() LIMIT array_length(drawn, 1) LOOP
-        IF array_ndims(source) = 1 THEN
-            drawn[position] := source[chosen];
-        ELSE
-            drawn[position:position] := source[chosen:chosen];
-        END IF;
-        position := position + 1;
-    END LOOP;
-    RETURN drawn;
-END $$;
+-- Replaces a plain result of array_shuffle or array_sample with as many elements that random() chooses.
+CREATE FUNCTION pg_catalog.txstore_repeatable_sample(drawn anyarray, source anyarray) RETURNS anyarray LANGUAGE sql AS $$
+    SELECT CASE WHEN array_ndims(drawn) = 1 AND array_lower(drawn, 1) = 1
+        THEN ARRAY(SELECT element FROM (SELECT unnest(source) AS element) ORDER BY random() LIMIT cardinality(drawn)) ELSE drawn END $$;
 
 DO $$ DECLARE routine record; call text; BEGIN
     FOR routine IN SELECT oid, proname, pronargs, prorettype::regtype FROM pg_proc
@@ -63,7 +66,7 @@ DO $$ DECLARE routine record; call text; BEGIN
         call := format(CASE routine.prorettype WHEN 'uuid'::regtype THEN 'txstore_repeatable_uuid(%s)'
             ELSE 'txstore_repeatable_sample(%s, $1)' END, call);
         EXECUTE format('ALTER FUNCTION %s RENAME TO txstore_real_%s', routine.oid::regprocedure, routine.proname);
-        EXECUTE format('CREATE FUNCTION pg_catalog.%s(%s) RETURNS %s STRICT LANGUAGE plpgsql AS %L', routine.proname,
-            pg_get_function_arguments(routine.oid), routine.prorettype, format('BEGIN RETURN %s; END', call));
+        EXECUTE format('CREATE FUNCTION pg_catalog.%s(%s) RETURNS %s STRICT LANGUAGE sql AS %L', routine.proname,
+            pg_get_function_arguments(routine.oid), routine.prorettype, 'SELECT ' || call);
     END LOOP;
 END $$;

@@ -47,6 +47,7 @@ from nodes.sql.schema import (
     Change,
     Fragment,
     Lock,
+    Revocation,
     SequenceState,
     TableDef,
     TableOrigin,
@@ -109,18 +110,26 @@ def commit_of(
     locks = _locks(catalog, change)
     broadcast = Fragment(0, "", [], [(each.id, each.version) for each in existing], locks, writes=True, ddl=change)
     broadcast.point = _is_quick(change, existing)
-    broadcast.preempted_users = _users_losing_privileges(catalog, put)
+    broadcast.revocation = _revocation(catalog, put)
     return CatalogCommit(catalog_fragments(catalog.version, change, existing), broadcast, request.shards.names)
 
 
-def _users_losing_privileges(catalog: Catalog, put: Sequence[TableDef]) -> tuple[int, ...]:
-    roles = Roles(catalog.table(ROLES_ENTRY))
+def _revocation(catalog: Catalog, put: Sequence[TableDef]) -> Revocation | None:
+    ids: list[int] = []
     users: set[int] = set()
-    for entry in put:
-        old = catalog.by_id.get(entry.id)
-        if old is not None and old.privileges != entry.privileges and old.columns == entry.columns:
-            users |= roles.users_losing(with_default_acl(old), with_default_acl(entry))
-    return tuple(sorted(users))
+    for entry in [entry for entry in put if _changes_only_privileges(catalog, entry)]:
+        old = with_default_acl(catalog.by_id[entry.id])
+        if losing := Roles(catalog.table(ROLES_ENTRY)).users_losing(old, with_default_acl(entry)):
+            ids.append(entry.id)
+            users |= losing
+    return Revocation(tuple(ids), tuple(sorted(users))) if ids else None
+
+
+def _changes_only_privileges(catalog: Catalog, entry: TableDef) -> bool:
+    old = catalog.by_id.get(entry.id)
+    if old is None or old.privileges == entry.privileges:
+        return False
+    return (old.script, old.depends_on) == (entry.script, entry.depends_on)
 
 
 def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
@@ -131,7 +140,8 @@ def _is_quick(change: Change, existing: Sequence[TableDef]) -> bool:
 
 
 def _locks(catalog: Catalog, change: Change) -> list[Lock]:
-    needed = {each.id for entry in change.put for each in catalog.dependencies(entry)} - {CATALOG_TABLE, *change.ids}
+    defined = [entry for entry in change.put if not _changes_only_privileges(catalog, entry)]
+    needed = {each.id for entry in defined for each in catalog.dependencies(entry)} - {CATALOG_TABLE, *change.ids}
     named = [each for each in change.put if not each.job_id or each.kind == DATABASE]
     names = [each.name for each in named if catalog.table(each.name) is None]
     # The members of an extension take names without locking them.

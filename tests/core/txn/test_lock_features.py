@@ -16,11 +16,11 @@ import pytest
 from msgspec.structs import replace
 
 from nodes.core.txn.messages import SnapshotRead, SnapshotRows
-from nodes.core.txn.participant.execution import PREEMPT_TICKS, WOUND_AGAIN_TICKS
+from nodes.core.txn.participant.execution import PREEMPT_ALL_TICKS, PREEMPT_TICKS, WOUND_AGAIN_TICKS
 from nodes.sql import keys
 from nodes.sql.binding import Binder
 from nodes.sql.plan import InsertPlan, SearchPlan
-from nodes.sql.schema import SKIP_LOCKED, TableDef
+from nodes.sql.schema import SKIP_LOCKED, Revocation, TableDef
 from nodes.sql.shard_map import ShardMap
 from tests.core.txn.fakes import CLUSTER, GATEWAY_NODE, execute, new_id, step_of
 from tests.core.txn.sql_shard import LINES, SqlShard
@@ -369,13 +369,19 @@ def _session_shapes() -> set[str]:
     }
 
 
-@pytest.mark.parametrize(("owner", "is_aborted"), [(7, True), (8, False), (0, False)])
-def test_a_revoke_aborts_only_the_transactions_of_those_who_lose_a_privilege(owner: int, is_aborted: bool) -> None:
+@pytest.mark.parametrize(
+    ("owner", "is_revoked", "grace_ticks"),
+    [(7, True, PREEMPT_TICKS), (8, True, PREEMPT_ALL_TICKS), (7, False, PREEMPT_ALL_TICKS)],
+)
+def test_a_revoke_aborts_those_who_keep_its_table_locked(owner: int, is_revoked: bool, grace_ticks: int) -> None:
     shard = SqlShard()
     holder = ids.new_txn_id(5, GATEWAY_NODE, 1, 1, "c2", CLUSTER, owner)
     shard.receive(replace(step_of(holder, 1, shard.fragment(READ + IN_1_1_X)), is_interactive=True))
-    shard.receive(execute(SECOND, replace(shard.fragment("GRANT SELECT ON lines TO PUBLIC"), preempted_users=(7,))))
-    shard.advance(PREEMPT_TICKS - 1)
-    assert shard.locks.is_waiting(SECOND)
-    shard.advance(WOUND_AGAIN_TICKS)
-    assert shard.locks.is_waiting(SECOND) == bool(shard.held(holder)) != is_aborted
+    revocation = Revocation((shard.table_def.id if is_revoked else 999,), users=(7,))
+    shard.receive(execute(SECOND, replace(shard.fragment("GRANT SELECT ON lines TO PUBLIC"), revocation=revocation)))
+    for tick in range(grace_ticks + WOUND_AGAIN_TICKS):
+        assert tick >= grace_ticks or shard.locks.is_waiting(SECOND)
+        for active in shard.machine.leadership.participant.active.values():
+            active.last_contact = shard.host.now  # its gateway answers
+        shard.advance(1)
+    assert shard.locks.is_waiting(SECOND) == bool(shard.held(holder)) != is_revoked

@@ -12,6 +12,7 @@ from psycopg.sql import Identifier
 from txstore.protocol import lexer
 from txstore.protocol.lexer import Token
 from txstore.protocol.requests import SchemaObject
+from txstore.protocol.roles import ADMIN
 from txstore.server.backups import schema
 from txstore.server.backups.archive import BackupError
 
@@ -68,14 +69,14 @@ def changed_since(
 
 
 def _still_fits(saved: SchemaObject, present: SchemaObject) -> bool:
-    """An enum may have got more labels."""
+    """An enum may have got more labels. Another owner could later put any code into a function or a domain."""
     old, new = (
         [sql for sql in schema.statements(each.script) if sql.startswith(("CREATE ", "ALTER "))]
         for each in (saved, present)
     )
     if all(" AS ENUM (" in statements[0] for statements in (old, new)):
         return _strings_in(old) <= _strings_in(new)
-    return old == new
+    return old == new and present.privileges.owner in (saved.privileges.owner, ADMIN)
 
 
 def _strings_in(statements: list[str]) -> set[str]:

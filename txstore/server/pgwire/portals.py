@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from txstore.protocol.requests import Column
+from txstore.protocol.requests import Column, StatementContext, TimeSettings
 from txstore.server.pgwire.commands import SqlCommand
 from txstore.server.pgwire.errors import sql_error
 from txstore.server.pgwire.store.result_sets import CELL_BYTES, ResultSet
@@ -54,6 +54,7 @@ class Portal:
     created_at: int = field(default_factory=time.monotonic_ns)
     is_uncommitted: bool = True  # its transaction is still open
     write_count: int = 0  # that of the session when its rows were last known to be current
+    declared_under: tuple[StatementContext, TimeSettings] | None = None  # if its rows have digests
 
     @property
     def size(self) -> int:

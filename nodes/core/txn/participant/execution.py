@@ -93,6 +93,7 @@ MAX_ACTIVE = 4_096
 MAX_CACHED_RESPONSES = 10_000
 WOUND_AGAIN_TICKS = 4
 PREEMPT_TICKS = 20  # a REVOKE lets the transactions of the role go on for a second
+PREEMPT_ALL_TICKS = 100  # and all others for five, because the role may be blocking them
 RESERVED_TICKS = 6  # a request that gives way keeps its place in the queue for this long, although it is aborted
 ABORTABLE = (LOCKING, EVALUATING, TIMESTAMPING, IDLE, SPILLING)  # a wound or the deadline can abort these states
 
@@ -293,18 +294,23 @@ class Participant:
                 self._preempt_for(self.active[txn])
 
     def _preempt_for(self, waiter: ActiveTxn) -> None:
-        """Aborts the transactions with which a user holds off the loss of a privilege, however old they are."""
-        users = waiter.fragments[0].preempted_users if waiter.fragments else ()
-        if not users or self.host.now - waiter.waits_since < PREEMPT_TICKS:
+        """Aborts the transactions that hold off the loss of a privilege, however old they are."""
+        revocation = waiter.fragments[0].revocation if waiter.fragments else None
+        if revocation is None:
             return
-        for holder, (resource, _) in self.locks.holders_against(waiter.txn).items():
-            active = self.active.get(holder)
-            owner = ids.owner_of(holder)
-            is_concerned = (ALL_APPLICATIONS if owner in applications.USERS else owner) in users
-            if is_concerned and active is not None and active.state in ABORTABLE:
-                self._end(active, WOUNDED, (waiter.txn, resource))
-            elif is_concerned and active is not None and active.state == CONFIRMING:
-                active.deferred_wounders.append(waiter.txn)
+        resources = [(id, b"") for id in revocation.entries]
+        holders = {txn: resource for resource in resources for txn in self.locks.conflicting([(resource, X)])}
+        for txn, resource in holders.items():
+            holder = self.active.get(txn)
+            owner = ids.owner_of(txn)
+            is_losing = (ALL_APPLICATIONS if owner in applications.USERS else owner) in revocation.users
+            grace_ticks = PREEMPT_TICKS if is_losing else PREEMPT_ALL_TICKS
+            if holder is None or holder is waiter or self.host.now - waiter.waits_since < grace_ticks:
+                continue
+            if holder.state in ABORTABLE:
+                self._end(holder, WOUNDED, (waiter.txn, resource))
+            elif holder.state == CONFIRMING:
+                holder.deferred_wounders.append(waiter.txn)
 
     def raise_priority(self, active: ActiveTxn, priority: bytes) -> None:
         active.priority = priority

@@ -87,6 +87,7 @@ async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> R
     cursor.rows.can_scroll = can_scroll
     if digested is not None:
         cursor.rows.hide_digests()
+        cursor.declared_under = session.settings.context, session.settings.times
     await session.retain_portal(name, cursor)
     return ResultSet("DECLARE CURSOR")
 
@@ -101,7 +102,7 @@ async def _with_digests(session: SqlSession, query: SqlCommand) -> SqlCommand | 
         return None
     if await session.transactions.evaluate(_MAY_READ_ROWS, [source["table"]]) != "t":
         return None
-    digest = f", md5(record_send(ROW({source['alias'] or source['table']}.*))) "
+    digest = f", md5(ROW({source['alias'] or source['table']}.*)::text) AS txstore_digest "
     (digested,) = split(query.sql[: tokens[start].start] + digest + query.sql[tokens[start].start :])
     return digested._replace(start=query.start)
 
@@ -142,10 +143,12 @@ async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     ):
         return
     current = await session.execute(Portal(cursor.statement, cursor.params))
-    if rows.has_digests and (unchanged := await _digests_of(current)) is not None:
-        rows.skip_changed(unchanged)
-        rows.on_page()
-    elif not await _contains(session, current, rows):
+    means_the_same = cursor.declared_under == (session.settings.context, session.settings.times)
+    may_skip = means_the_same and not transactions.current_block().has_changed_schema
+    unchanged = await _digests_of(current) if may_skip else None
+    rows.skip_changed(unchanged)
+    rows.on_page()
+    if unchanged is None and not await _contains(session, current, rows):
         message = "a cursor with FOR UPDATE or FOR SHARE whose remaining rows have changed within its transaction"
         raise NotSupported(f"{message}: fetch the rows before you change them, or leave out that clause")
     cursor.write_count = transactions.write_count

@@ -97,13 +97,17 @@ class ResultSet:
         self.has_digests = True
         self.columns = (self.columns or [])[:-1]
 
-    def skip_changed(self, unchanged: set[int]) -> None:
+    def skip_changed(self, unchanged: set[int] | None) -> None:
+        """Keeps the skipped rows, because a rollback may undo their changes before they are fetched."""
+        self.size += CELL_BYTES * (len(unchanged or ()) - len(self._unchanged or ()))
         self._unchanged = unchanged
-        self._set_rows(self._rows[self._at :])
+
+    def _for_client(self, rows: list[Row]) -> list[Row]:
+        if not self.has_digests:
+            return rows
+        return [row[:-1] for row in rows if self._unchanged is None or hash(row[-1]) in self._unchanged]
 
     def _set_rows(self, rows: list[Row]) -> None:
-        if self._unchanged is not None:
-            rows = [row for row in rows if hash(row[-1]) in self._unchanged]
         self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
         self.size += CELL_BYTES * len(self._unchanged or ())
 
@@ -116,9 +120,11 @@ class ResultSet:
                 self.on_page()
             held, rows = await self._page_with(self._at) if self._later_pages else (range(0), self._rows)
             batch = rows[self._at - held.start : self._at - held.start + min(left, BATCH_ROWS)]
-            self._at, left = self._at + len(batch), left - len(batch)
+            self._at += len(batch)
+            batch = self._for_client(batch)
+            left -= len(batch)
             self._fetched += len(batch)
-            yield [row[:-1] for row in batch] if self.has_digests else batch
+            yield batch
             if left and not self.is_exhausted:
                 self.between_batches()
         if self.is_exhausted and not self.can_scroll:

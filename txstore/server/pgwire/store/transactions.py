@@ -33,9 +33,9 @@ from txstore.protocol.effects import Effect
 from txstore.protocol.requests import (
     LEFT_OUT,
     NOTICES,
-    RANDOM_SEED,
     WRITES,
     PageRequest,
+    RandomSeed,
     Reply,
     Request,
     Result,
@@ -143,7 +143,7 @@ class TransactionManager:
         self.interrupts = Interrupts(client, settings)
         self.heartbeats: asyncio.Task[None] | None = None
         self.begun_count = 0  # of interactive transactions
-        self.write_count = 0  # of the statements that have written in them
+        self.write_count = 0  # of the statements that have written in them, or undone writes
         self._user, self._settings = user, settings
         self._apply = apply
         self._left_out: list[dict[str, str]] = []  # the last warnings of that kind
@@ -258,7 +258,7 @@ class TransactionManager:
                         each.session = self._session_facts()
                         if at == error.info.statement:
                             each.drawn = error.info.detail.get(effects.DRAWN)
-                            each.random_seed = error.info.detail.get(RANDOM_SEED, "")
+                            each.random_seed = RandomSeed.of(error.info)
                 else:
                     self._send_notices([each for result in results for each in result.notices])
                     if found := [each for result in results for each in result.effects]:
@@ -442,7 +442,7 @@ class TransactionManager:
             if WRITES not in error.info.detail or is_read_only:
                 raise
             statement.writes = True
-            statement.random_seed = error.info.detail.get(RANDOM_SEED, "")
+            statement.random_seed = RandomSeed.of(error.info)
             return await self._run_one_shot(block, command._replace(kind=WRITE), statement)
         block.snapshot = block.snapshot or (reply.ts if reply.shards and request.needs_snapshot_ts else 0)
         return result_sets.results_of(reply)[0]
@@ -705,6 +705,7 @@ class TransactionManager:
         if block.txn is not None and savepoint.number >= 0:
             self._configure(block.txn)
             await block.txn.rollback_to(str(savepoint.number))
+            self.write_count += 1
         del block.notify_actions[savepoint.notify_actions :]
         block.is_failed = False
         return savepoint.created_at
