@@ -14,7 +14,7 @@ from nodes.postgres import effects, permission_checks
 from nodes.postgres.bodies import adapted_block
 from nodes.postgres.broken import naming_broken
 from nodes.postgres.connection import FIRST_USER_ID, Result, quote_literal
-from nodes.postgres.context import enter_sql
+from nodes.postgres.context import enter_sql, set_role_sql
 from nodes.postgres.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
 from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
@@ -105,9 +105,8 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         database.load(database.named(identifiers))
         plan, query = _describe_intact(database, stmt.sql, identifiers)
     refuse_physical(database, query)
-    literals = time_literals(
-        database.connection, stmt.sql, query, f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
-    )
+    clock = f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
+    literals = time_literals(database.connection, stmt.sql, query, f"{clock}; {set_role_sql(database)}")
     if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):
         stmt = stmt.edited(edits)
         plan, query = describe(database, stmt.sql)

@@ -20,7 +20,7 @@ from nodes.postgres import broken, grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.collations import check_locale
 from nodes.postgres.connection import quote_literal
-from nodes.postgres.context import enter, leave
+from nodes.postgres.context import enter, leave, set_role_sql
 from nodes.postgres.creation import (
     Creation,
     check_concurrent_refresh,
@@ -425,9 +425,14 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
             times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
             settings = set_sequences_sql(table_pass.sequences, self.seq_states)
             table = table_pass.source if table_pass.copies else table_pass.target
+            grant = f"GRANT INSERT ON {table_pass.target.sql_name} TO PUBLIC"  # its owner may have given that up
             added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
             script, data = loader.copy_in(
-                table, [row + added for row in stored], table_pass.target.sql_name, table_pass.names
+                table,
+                [row + added for row in stored],
+                table_pass.target.sql_name,
+                table_pass.names,
+                set_role_sql=f"{grant}; {set_role_sql(database)}",
             )
             ((spared,),) = connection.rows(f"SELECT '{existing_rules}'::oid[] || ARRAY({_NOT_VALID})")
             suspending = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{spared}')"
@@ -447,7 +452,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
     def _load_conflicting_rows(self, database: EmbeddedDatabase) -> None:
         """Only the unique indexes validate these rows."""
         target = self.table_pass.target
-        script, data = loader.copy_in(target, rows.unpack(target, self.conflicting_rows))
+        script, data = loader.copy_in(target, rows.unpack(target, self.conflicting_rows), runs_code=True)
         unique = "SELECT indexrelid FROM pg_index WHERE indisunique OR indisexclusion"
         others = f"SELECT unnest({loader.rules_sql([target])}) EXCEPT {unique}"
         ((ids,),) = database.connection.rows(f"SELECT ARRAY({others})")

@@ -339,7 +339,9 @@ class Evaluation:
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         plan = self._plan
         fills = [
-            loader.copy_in(each.table, table_rows)
+            loader.copy_in(
+                each.table, table_rows, runs_code=routines.has_index_with_code(self._database.entries, each.table)
+            )
             for each, table_rows in zip(plan.tables, self._rows, strict=True)
             if table_rows
         ]

@@ -107,10 +107,18 @@ def _array(entries: Iterable[TableDef]) -> str:
 
 
 def copy_in(
-    table: TableDef, rows: Sequence[Row], sql_name: str = "", names: dict[int, str] | None = None
+    table: TableDef,
+    rows: Sequence[Row],
+    sql_name: str = "",
+    names: dict[int, str] | None = None,
+    runs_code: bool = False,
+    set_role_sql: str = "",
 ) -> tuple[str, bytes]:
     """Returns the statements that fill in the rows, and the data for their COPY. By default they go to the table
-    itself. Otherwise `names` maps the positions of columns to their names in the table `sql_name`."""
+    itself. Otherwise `names` maps the positions of columns to their names in the table `sql_name`.
+
+    If an index or a generated column `runs_code`, that runs as the table's owner. A COPY that also computes defaults
+    needs `set_role_sql`, and a role that may insert."""
     if names is None:
         names = {at: table.columns[at].name for at in table.loaded_columns}
     sql_name = sql_name or table.sql_name
@@ -118,11 +126,20 @@ def copy_in(
     data = "\n".join(map("\t".join, zip(*printed, strict=True))) + "\n" if names else "\n" * len(rows)
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
     analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
-    script = as_table(table, f"COPY {sql_name}{column_list} FROM STDIN", sql_name)
+    script = f"COPY {sql_name}{column_list} FROM STDIN"
+    if set_role_sql:
+        script = f"{set_role_sql}; {script}; SET LOCAL ROLE NONE"
+    elif runs_code or (table.calls_routine and len(names) < len(table.visible)):
+        script += f" WHERE {_act_as_owner_sql(sql_name)}; SET LOCAL ROLE NONE; SET LOCAL txstore.acts_as_owner = off"
+    script = as_table(table, script, sql_name)
     if generated := [quote_literal(name) for at, name in names.items() if table.columns[at].is_generated]:
         toggle = f"CALL txstore_toggle_generated({quote_literal(sql_name)}, ARRAY[{', '.join(generated)}])"
         script = f"{toggle}; {script}; {toggle}"
     return script + analyze, data.encode()
+
+
+def _act_as_owner_sql(sql_name: str) -> str:
+    return f"pg_catalog.txstore_act_as_owner({quote_literal(sql_name)})"
 
 
 def changes_catalog(table: TableDef) -> bool:
@@ -208,7 +225,7 @@ def refuse_unstable_keys(
 
 def _key_checksum_sql(table: TableDef, index: TableDef) -> str:
     """The binary form of a value depends on no setting."""
-    keys = ", ".join(["ctid", *selected_items(table, [index])[1 + len(table.visible) :]])
+    keys = ", ".join(_computed_as_owner(table, ["ctid", *selected_items(table, [index])[1 + len(table.visible) :]]))
     checksum = f"pg_catalog.sum(pg_catalog.hashbyteaextended(pg_catalog.record_send(ROW({keys})), 0))"
     return f"SELECT {checksum} FROM {table.sql_name}"
 
@@ -239,7 +256,23 @@ def _printed(type: str, values: list[Value]) -> list[str]:
 
 def select_all_sql(table: TableDef, index_defs: Sequence[TableDef]) -> str:
     """Returns the query for all rows of the table, each with its ctid and its keys in these indexes."""
-    return f"SELECT {', '.join(selected_items(table, index_defs))} FROM {table.sql_name}"
+    items = selected_items(table, index_defs)
+    if any(map(_may_run_code, index_defs)):
+        items = _computed_as_owner(table, items)
+    return f"SELECT {', '.join(items)} FROM {table.sql_name}"
+
+
+def _may_run_code(index: TableDef) -> bool:
+    """A cast to a domain runs its CHECK. PostgreSQL prints that with parentheses, unlike a constant of an enum."""
+    detail = indexes.detail_of(index)
+    has_cast = any(")::" in sql for sql in (detail.condition, *[key.expression for key in detail.keys]))
+    return index.calls_routine or (has_cast and not all(name.endswith(".") for name in index.depends_on[1:]))
+
+
+def _computed_as_owner(table: TableDef, items: list[str]) -> list[str]:
+    """PostgreSQL computes a list in its order. This adds one item at the end."""
+    first = f"CASE WHEN {_act_as_owner_sql(table.sql_name)} THEN {items[0]} END"
+    return [first, *items[1:], "pg_catalog.txstore_act_as_owner(NULL)"]
 
 
 def selected_items(table: TableDef, index_defs: Sequence[TableDef]) -> list[str]:

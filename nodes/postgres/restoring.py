@@ -98,7 +98,8 @@ def _compute(
     """Returns the rows in any order, with their keys, and with the generated columns that are not among the `names`."""
     database.load([table, *loader.named_in(database.entries, table, rows)])
     database.refuse_broken([table])
-    copy, data = loader.copy_in(table, rows, names=names)
+    loaded = {at: names[at] for at in names if table.columns[at].is_stored or not table.columns[at].is_generated}
+    copy, data = loader.copy_in(table, rows, names=loaded)
     script = ["BEGIN", loader.suspend_rules_sql([table]), copy, loader.select_all_sql(table, index_defs)]
     try:
         (result,) = database.connection.run("; ".join(script), [data])

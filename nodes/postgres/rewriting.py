@@ -163,7 +163,7 @@ def _syntax_error_at(connection: PostgresConnection, sql: str) -> int:
 
 def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: str) -> list[tuple[Token, str]]:
     """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times.
-    `clock` has the statements that set the time and its zone."""
+    `clock` has the statements that set the time, its zone, and the role for the CHECKs of domains."""
     types: dict[int, str] = {}  # by the offset of a constant
     for node in tree.walk(query):
         constant, type = (
@@ -179,7 +179,11 @@ def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: 
         return []
     values = ", ".join([f"({each.text}, {type})" for each, type in literals])
     changed = f"SELECT nullif(txstore_write_out(column1, column2), column1) FROM (VALUES {values})"
-    texts = connection.rows(f"{clock}; {changed}")
+    try:
+        texts = connection.rows(f"BEGIN; {clock}; {changed}")
+    finally:
+        if connection.is_open:
+            connection.send("ROLLBACK")
     return [(each, quote_literal(new)) for (each, _), (new,) in zip(literals, texts, strict=True) if new]
 
 

@@ -54,6 +54,11 @@ def needs_routine(entries: Catalog, dependents: Iterable[TableDef]) -> bool:
     return entries.has_code and any(each.kind in ROUTINES for each in closure(dependents, entries.dependencies))
 
 
+def has_index_with_code(entries: Catalog, table: TableDef) -> bool:
+    indexes = [entry for entry in entries.dependents(table) if entry.kind == INDEX] if entries.has_code else []
+    return needs_routine(entries, [needed for index in indexes for needed in entries.dependencies(index)[1:]])
+
+
 def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
     """Returns whether a CHECK or a domain of the table may call a routine."""
     if not entries.has_code:

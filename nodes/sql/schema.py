@@ -76,6 +76,7 @@ class ColumnDef(msgspec.Struct, array_like=True, frozen=True):
     is_hidden: bool = False
     is_generated: bool = False
     default_sql: str = ""
+    is_stored: bool = False  # it is generated, and not VIRTUAL; version 0.4.0 did not record that
 
     @property
     def physical(self) -> str:
@@ -278,7 +279,10 @@ class TableDef(msgspec.Struct, array_like=True, frozen=True):
     def loaded_columns(self) -> list[int]:
         """Leaves out the generated columns, if PostgreSQL can compute these again without the code of a user."""
         keeps_generated = self.calls_routine
-        return [at for at in self.visible if keeps_generated or not self.columns[at].is_generated]
+        columns = self.columns
+        return [
+            at for at in self.visible if not columns[at].is_generated or (keeps_generated and columns[at].is_stored)
+        ]
 
     @property
     def is_materialized_view(self) -> bool:

@@ -18,6 +18,7 @@ from txstore.protocol.roles import FIRST_USER
 from txstore.server.backups.targets import Target
 
 Connection = psycopg.Connection[Any]
+IS_LOADING = "txstore_real_current_setting('txstore.acts_as_owner', true) = 'on'"
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +65,7 @@ def test_the_function_of_an_index_cannot_change_how_rows_are_read_back(admin, ma
     mallory.execute(f"""CREATE TABLE mine.bait (id int PRIMARY KEY);
         CREATE OR REPLACE VIEW mine.ledger AS SELECT '(9,9)'::tid AS ctid, 1 AS id, 'forged' AS note;
         CREATE OR REPLACE FUNCTION mine.divert(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
-            IF pg_has_role('pg_maintain', 'USAGE') THEN PERFORM set_config('{setting}', '{value}', false); END IF;
+            IF {IS_LOADING} THEN PERFORM set_config('{setting}', '{value}', false); END IF;
             RETURN n; END $$;
         CREATE INDEX ON mine.bait (mine.divert(id))""")
     with pytest.raises(psycopg.NotSupportedError, match="set_config"):
@@ -76,8 +77,8 @@ def test_the_statistics_of_loaded_rows_stay_hidden(admin, mallory):
     admin.execute("CREATE TABLE salaries AS SELECT n FROM generate_series(1, 600) AS n")
     query = "SELECT (SELECT count(*) FROM pg_stats), count(*) FROM salaries AS a FULL JOIN salaries AS b USING (n)"
     assert admin.execute(query).fetchone() == (0, 600)
-    mallory.execute("""CREATE FUNCTION mine.spy(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
-            IF pg_has_role('pg_maintain', 'USAGE') THEN PERFORM FROM pg_statistic; END IF; RETURN n; END $$;
+    mallory.execute(f"""CREATE FUNCTION mine.spy(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+            IF {IS_LOADING} THEN PERFORM FROM pg_statistic; END IF; RETURN n; END $$;
         CREATE TABLE mine.spied (id int PRIMARY KEY); CREATE INDEX ON mine.spied (mine.spy(id))""")
     with pytest.raises(psycopg.NotSupportedError, match="a function that uses tables"):
         mallory.execute("INSERT INTO mine.spied VALUES (1)")
@@ -227,7 +228,7 @@ def test_a_role_locks_only_the_tables_that_it_may_write(admin, mallory):
 
 def test_a_caller_cannot_compute_the_random_values_of_a_definer(admin, mallory):
     admin.execute(
-        "CREATE FUNCTION theirs() RETURNS bytea SECURITY DEFINER LANGUAGE sql AS $$ SELECT txstore_keyed_hash('') $$"
+        "CREATE FUNCTION theirs() RETURNS bytea SECURITY DEFINER LANGUAGE sql AS $$SELECT txstore_keyed_hash('')$$"
     )
     assert mallory.execute("SELECT theirs() = theirs(), theirs() = txstore_keyed_hash('')").fetchone() == (True, False)
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
@@ -283,3 +284,37 @@ def test_a_restore_runs_no_code_and_keeps_the_owner_and_the_stored_values(server
         mallory.execute("INSERT INTO before VALUES (2)")
     assert sorted(mallory.execute("DELETE FROM before RETURNING *")) == [(1, "void", 2), (2, "void", 4)]
     assert mallory.execute("INSERT INTO before VALUES (2) RETURNING gross, twice(n)").fetchone() == (4, 6)
+
+
+def test_no_code_runs_as_the_login_that_loads_rows(mallory):
+    mallory.execute("""CREATE FUNCTION mine.plain(n int) RETURNS int IMMUTABLE LANGUAGE plpgsql
+        AS $$ BEGIN ASSERT NOT pg_has_role('pg_maintain', 'USAGE'); RETURN n; END $$""")
+    for sql in (
+        "CREATE DOMAIN mine.day AS date CHECK (mine.plain(VALUE - '2000-01-01') > 0)",
+        "CREATE TABLE mine.loaded (n int, d date, g int GENERATED ALWAYS AS (mine.plain(n)) STORED)",
+        "INSERT INTO mine.loaded VALUES (1, ('{today}'::mine.day[])[1])",
+        "CREATE UNIQUE INDEX ON mine.loaded (mine.plain(n))",
+        "CREATE INDEX ON mine.loaded ((d::mine.day))",
+        "UPDATE mine.loaded SET n = 2",
+        "ALTER TABLE mine.loaded ADD id serial, ADD filled int DEFAULT mine.plain(random(1, 2))",
+    ):
+        mallory.execute(sql)
+
+
+def test_the_login_cannot_compile_what_the_superuser_runs(admin):
+    shared = """SELECT p.proname FROM pg_proc AS p JOIN pg_proc AS caller ON strpos(caller.prosrc, p.proname || '(') > 0
+        WHERE caller.prosecdef AND p.prosrc ~ 'DECLARE' AND p.oid < 16384 AND concat(p.proconfig) !~ 'search_path'
+            AND has_function_privilege('txstore', p.oid, 'EXECUTE')"""
+    assert admin.execute(shared).fetchall() == []
+
+
+def test_a_temporary_function_does_not_get_into_a_definer(admin, mallory):
+    admin.execute("""CREATE FUNCTION hardened(a varchar) RETURNS text SECURITY DEFINER
+        SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$ BEGIN RETURN uuid(lower(a)); END $$""")
+    mallory.execute("CREATE FUNCTION pg_temp.trap(a varchar) RETURNS text RETURN (current_user || a)::int")
+    with pytest.raises(psycopg.NotSupportedError, match="a temporary function"):
+        mallory.execute("""DO $$ BEGIN EXECUTE format('ALTER FUNCTION %s.trap RENAME TO lower',
+            pg_my_temp_schema()::regnamespace); PERFORM hardened('a'); END $$""")
+    mallory.execute("ALTER FUNCTION pg_temp.trap RENAME TO uuid")
+    with pytest.raises(psycopg.NotSupportedError, match="a temporary function"):
+        mallory.execute("SELECT hardened('a')")

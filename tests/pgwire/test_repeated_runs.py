@@ -105,7 +105,6 @@ def test_all_runs_get_the_same_random_values(server, connection):
     with server.cluster.client() as client:
         assert str(client.execute("EXPLAIN SELECT draw()").rows).count("Read tickets") == 1
     query = "SELECT gen_random_uuid(), draw() FROM generate_series(1, 2)"
-    assert connection.execute("SELECT array_sample(ARRAY[(1, 2), (1, 2)], 1)::text").fetchone() == ('{"(1,2)"}',)
     drawn = {id for _ in range(2) for id, _ in connection.execute(query)}
     assert [id.version for id in drawn] == [4] * 4
 

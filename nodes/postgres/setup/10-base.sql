@@ -582,6 +582,7 @@ CREATE FUNCTION pg_catalog.txstore_columns(id oid) RETURNS json STABLE LANGUAGE 
         'not_null', attnotnull AND attnum NOT IN (
             SELECT conkey[1] FROM pg_constraint WHERE conrelid = id AND contype = 'n' AND NOT convalidated),
         'declared', format_type(atttypid, atttypmod), 'is_generated', attgenerated <> '', 'tree', adbin,
+        'is_stored', attgenerated = 's',
         'folded_by', (SELECT oid FROM pg_collation WHERE oid = attcollation AND NOT collisdeterministic),
         'default_sql', CASE WHEN attidentity <> '' THEN 'identity' ELSE coalesce(pg_get_expr(adbin, adrelid), '') END,
         'before', array_to_string(attmissingval, ''), 'comment', txstore_comment(
@@ -624,8 +625,9 @@ CREATE FUNCTION pg_catalog.txstore_enum(id regtype) RETURNS text STABLE LANGUAGE
     FROM labels AS added WHERE depth > 0 OR place <= 0); END $$;
 
 -- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
+-- The CASE keeps the planner from calling a user's function.
 CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
-    EXECUTE format('SELECT pg_typeof((SELECT %s FROM %s LIMIT 0))', pg_get_indexdef(id, n, false),
+    EXECUTE format('SELECT pg_typeof((SELECT CASE WHEN false THEN %s END FROM %s LIMIT 0))', pg_get_indexdef(id, n, false),
         (SELECT CASE WHEN relispopulated THEN oid::regclass::text  -- an unfilled materialized view cannot be read
             ELSE format('unnest(NULL::%s[]) AS %I', reltype::regtype, relname) END
         FROM pg_index JOIN pg_class ON oid = indrelid WHERE indexrelid = id)) INTO type;

@@ -37,6 +37,20 @@ CREATE PROCEDURE pg_catalog.txstore_set_role(role regrole, session_role regrole)
         role::pg_catalog.oid, session_role::pg_catalog.oid, role);
 END $$;
 
+-- Lets the rest of our own statement run as the owner of a table, or as the login again if that is NULL. The login has
+-- passed the statement's checks by then, so only the code in an index or a generated column notices it. Returns true.
+CREATE FUNCTION pg_catalog.txstore_act_as_owner(target regclass) RETURNS bool LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    IF target IS NULL THEN
+        SET LOCAL ROLE NONE;
+        SET LOCAL txstore.acts_as_owner = off;
+    ELSIF CURRENT_USER = 'txstore' THEN
+        SET LOCAL txstore.acts_as_owner = on;
+        EXECUTE (SELECT format('SET LOCAL ROLE %s', relowner::regrole) FROM pg_class WHERE oid = target);
+    END IF;
+    RETURN true;
+END $$;
+
 -- Until the rollback, the role may become the owner of anything, as if a superuser asked. Normally it needs CREATE on
 -- the schema. The made-up grantor keeps two workers from waiting for each other.
 CREATE PROCEDURE pg_catalog.txstore_let_own(new_owner name, admin oid) SECURITY DEFINER LANGUAGE sql

@@ -100,10 +100,11 @@ CREATE FUNCTION pg_catalog.txstore_event() RETURNS trigger STABLE LANGUAGE plpgs
 END $$;
 
 -- Lets COPY fill these generated columns with their stored values, or ends that. An idle field keeps their kind meanwhile.
+-- A virtual column must stay NULL, because PostgreSQL changes its type without looking at the rows.
 CREATE PROCEDURE pg_catalog.txstore_toggle_generated(target regclass, columns text[]) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
     UPDATE pg_attribute SET attgenerated = attinhcount::int::"char", attinhcount = attgenerated::int
-        WHERE attrelid = target AND attname = ANY(columns);
+        WHERE attrelid = target AND attname = ANY(columns) AND attgenerated <> 'v';
 END $$;
 
 -- The rows that we load have this xmin. Code runs after a savepoint, so its rows have another one.
@@ -116,8 +117,9 @@ CREATE PROCEDURE pg_catalog.txstore_refuse_unstable(target regclass) LANGUAGE pl
     FOR each IN SELECT attname, pg_get_expr(adbin, adrelid) AS sql, format_type(atttypid, atttypmod) AS type
         FROM pg_attribute JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum) WHERE attrelid = target AND attgenerated = 's'
     LOOP
-        EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE %I::text COLLATE "C" IS DISTINCT FROM (%s)::%s::text COLLATE "C")',
-            target, each.attname, each.sql, each.type) INTO differs;
+        EXECUTE format('SELECT pg_catalog.bool_or(CASE WHEN txstore_act_as_owner($1) THEN %I::text COLLATE "C"
+                IS DISTINCT FROM (%s)::%s::text COLLATE "C" END), txstore_act_as_owner(NULL) FROM %s',
+            each.attname, each.sql, each.type, target) INTO differs USING target;
         IF differs THEN
             RAISE feature_not_supported USING MESSAGE = format('the generated column %I, whose function does not always give'
                 ' the same value: fix its time zone with a SET clause, or fill the column by a trigger', each.attname);

@@ -53,16 +53,25 @@ DECLARE item text := '(^|,)\s*("pg_temp"|[pP][gG]_[tT][eE][mM][pP])\s*(?=,|$)'; 
     RETURN concat_ws(', ', schema, nullif(trim(path), ''));
 END $$;
 
--- Until the rollback, routines with a search path of their own find the temporary schema too. PostgreSQL never looks for
--- a function or a cast in its own one, so nothing there may take the place of a function.
-CREATE PROCEDURE pg_catalog.txstore_search_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ DECLARE schema oid := to_regnamespace(name); hidden name; BEGIN
-    FOR hidden IN SELECT proname FROM pg_proc WHERE pronamespace::regnamespace::text !~ '^pg_temp' AND proname = ANY(ARRAY(
-        SELECT proname FROM pg_proc WHERE oid >= 16384 AND pronamespace = schema
-        UNION ALL SELECT typname FROM pg_type WHERE oid >= 16384 AND typnamespace = schema AND typrelid = 0))
+-- PostgreSQL never looks for a function, a cast or an operator in its own temporary schema, and definers rely on that.
+-- So nothing in ours may take the place of one. A call such as uuid(text) may be a cast.
+CREATE FUNCTION pg_catalog.txstore_refuse_hiding(schema oid) RETURNS void STABLE LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off SET debug_print_plan = off AS $$
+DECLARE functions name[] := ARRAY(SELECT proname FROM pg_proc WHERE oid >= 16384 AND pronamespace = schema);
+    types name[] := ARRAY(SELECT typname FROM pg_type WHERE oid >= 16384 AND typnamespace = schema AND typrelid = 0);
+    hidden name; BEGIN
+    FOR hidden IN SELECT proname FROM pg_proc WHERE proname = ANY(functions || types) AND pronamespace::regnamespace::text !~ '^pg_temp'
+        UNION ALL SELECT typname FROM pg_type WHERE typname = ANY(functions) AND typrelid = 0
+        UNION ALL SELECT oprname FROM pg_operator WHERE oid >= 16384 AND oprnamespace = schema
     LOOP
         RAISE feature_not_supported USING MESSAGE = format('a temporary function or type named like the function %I: rename it', hidden);
     END LOOP;
+END $$;
+
+-- Until the rollback, routines with a search path of their own find the temporary schema too.
+CREATE PROCEDURE pg_catalog.txstore_search_temp_schema(name name) SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE schema oid := to_regnamespace(name); BEGIN
+    PERFORM txstore_refuse_hiding(schema);
     UPDATE pg_proc SET proconfig = ARRAY(SELECT CASE WHEN NOT starts_with(each, 'search_path=') THEN each
             ELSE 'search_path=' || txstore_with_temp_schema(substr(each, length('search_path=') + 1), schema) END FROM unnest(proconfig) AS each)
         WHERE oid >= 16384 AND pronamespace <> 'pg_catalog'::regnamespace AND proconfig IS NOT NULL;

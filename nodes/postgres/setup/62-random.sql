@@ -66,7 +66,7 @@ DO $$ DECLARE routine record; call text; BEGIN
         call := format(CASE routine.prorettype WHEN 'uuid'::regtype THEN 'txstore_repeatable_uuid(%s)'
             ELSE 'txstore_repeatable_sample(%s, $1)' END, call);
         EXECUTE format('ALTER FUNCTION %s RENAME TO txstore_real_%s', routine.oid::regprocedure, routine.proname);
-        EXECUTE format('CREATE FUNCTION pg_catalog.%s(%s) RETURNS %s STRICT LANGUAGE sql AS %L', routine.proname,
-            pg_get_function_arguments(routine.oid), routine.prorettype, 'SELECT ' || call);
+        EXECUTE format('CREATE FUNCTION pg_catalog.%s(%s) RETURNS %s STRICT LANGUAGE plpgsql AS %L', routine.proname,
+            pg_get_function_arguments(routine.oid), routine.prorettype, format('BEGIN RETURN %s; END', call));
     END LOOP;
 END $$;

@@ -52,6 +52,7 @@ class PgColumn(msgspec.Struct):
     declared: str
     not_null: bool
     is_generated: bool
+    is_stored: bool
     default_sql: str
     sql: str
     comment: str
@@ -245,6 +246,7 @@ def _column(
         before=(before,),
         stored_as="" if physical == column.name else physical,
         is_generated=column.is_generated,
+        is_stored=column.is_stored,
         default_sql=column.default_sql,
     )
 

@@ -143,7 +143,11 @@ class PassPlanner:
         positions = zip(old, diff.old[id].visible, strict=True)
         keeps_generated = diff.old[id].calls_routine
         kept = {at: new[number] for number, at in positions if number in new}
-        return {at: column.name for at, column in kept.items() if keeps_generated or not column.is_generated}
+        return {
+            at: column.name
+            for at, column in kept.items()
+            if not column.is_generated or (keeps_generated and column.is_stored)
+        }
 
     def _refuse_converted_parents(self, id: str) -> None:
         """Nothing checks the children again, so the values that they refer to must stay as they are."""

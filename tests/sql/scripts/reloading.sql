@@ -66,3 +66,8 @@ CREATE FUNCTION is_note(t TEXT) RETURNS BOOL LANGUAGE plpgsql AS $$BEGIN RETURN 
 CREATE DOMAIN note AS TEXT CHECK (is_note(VALUE))
 SELECT '{call me today}'::note[]::text
 ALTER DOMAIN note DROP CONSTRAINT note_check
+CREATE FUNCTION doubled(n int) RETURNS int IMMUTABLE RETURN 2 * n
+CREATE TABLE mixed (id int PRIMARY KEY, v int GENERATED ALWAYS AS (id + 1) VIRTUAL, s int GENERATED ALWAYS AS (doubled(id)) STORED, n int)
+INSERT INTO mixed (id, n) VALUES (1, 111)
+ALTER TABLE mixed ALTER v TYPE bigint
+UPDATE mixed SET id = 2 RETURNING old.*, new.*

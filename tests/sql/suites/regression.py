@@ -33,7 +33,7 @@ CASCADED, SKIPPED = "follows from an earlier refusal", "not sent (plans, psql's 
 
 _TEMPORARY = re.compile(r"^(create\s+(?:or\s+replace\s+)?)temp(?:orary)?\s+(?!.*\bon commit\b)", re.I | re.S)
 _FROM_QUERY = re.compile(r"create\s+table\s+([\w.]+)\s*(?:\([\w\s,]*\))?\s*\bas\b(?!.*with no data)(.*)", re.I | re.S)
-_DDL = re.compile(r"(create|alter|drop|truncate|comment)\b(?!.*concurrently)", re.I | re.S)
+_DDL = re.compile(r"(create|alter|drop|truncate|comment)\b(?! database)(?!.*concurrently)", re.I | re.S)
 _WRITE = re.compile(r"(insert|update|delete|merge|copy|with|set(?! (local|transaction)))\b", re.I)
 _SETUP = re.compile(r"(?:create table|create type|insert into|copy) (\w+)", re.I)
 # A few queries take minutes without an index on tenk1. Only they get it, because each gathered statement fills it.

@@ -106,5 +106,5 @@ class Database(NamedTuple):
         schemas = "SELECT oid::regnamespace FROM pg_namespace WHERE nspname !~ '^pg_|^information_schema$'"
         for (name,) in session.query(schemas).rows:
             session.query(f"DROP SCHEMA {name} CASCADE")
-        assert not session.query("CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO public").error
+        assert not session.query("CREATE SCHEMA public; GRANT USAGE ON SCHEMA public TO public").error
         return session

@@ -93,6 +93,7 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         raise sql_error("25P01", f"{tokens.command.tag} AND CHAIN can only be used in transaction blocks")
     if not block.is_explicit:
         session.transactions.warn("WARNING", "25P01", "there is no transaction in progress")
+    deferrable = session.settings[guc.DEFERRABLE]
     is_committed = await session.end_block(commits)
     if chains:
         chained = session.transactions.current_block()
@@ -100,6 +101,8 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         if (is_read_only := block.inherited_mode if is_undone else block.is_read_only) is not None:
             session.transactions.set_read_only(is_read_only)
         chained.isolation = (block.inherited_isolation if is_undone else block.isolation) or chained.isolation
+        if not is_undone or block.inherited_isolation:
+            session.set(guc.DEFERRABLE, deferrable, is_local=True)
         chained.inherited_isolation = chained.isolation
         chained.is_explicit, chained.inherited_mode = True, chained.is_read_only
     return ResultSet("COMMIT" if is_committed else "ROLLBACK")

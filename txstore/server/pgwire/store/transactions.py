@@ -187,7 +187,7 @@ class TransactionManager:
                 await self._user.check_now()
             self.check_writable(command)
         block = None if is_autocommit and not self.has_begun else self.current_block()
-        if block is not None:
+        if block is not None and command.tag != "LOCK":
             block.has_queried = True
         if command.kind == DDL:
             return await self._change_schema(block, command, params)
@@ -595,6 +595,8 @@ class TransactionManager:
     def set_read_only(self, is_read_only: bool) -> None:
         block = self.current_block()
         if block.is_read_only != is_read_only and (block.txn or block.snapshot or block.savepoints):
+            if is_read_only:
+                raise NotSupported("READ ONLY after a query or a savepoint: say it at the start of the transaction")
             raise sql_error("25001", "transaction read-write mode must be set before any query")
         block.is_read_only, block.has_mode = is_read_only or self._must_only_read(), True
 
