@@ -146,6 +146,7 @@ def test_only_the_last_run_sends_notices_and_errors(connection, database):
         assert messages(connection) == messages(theirs)
 
 
+@pytest.mark.long
 def test_a_copy_is_one_statement_for_triggers(connection):
     def copy(data):
         with connection.cursor().copy("COPY copied FROM STDIN") as stream:
