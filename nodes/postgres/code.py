@@ -277,6 +277,9 @@ class _Run(Evaluation):
             self._database.count_dead_entries(len(probed))
         return "; ".join([*script, super()._session_sql()])
 
+    def _may_read_catalogs(self) -> bool:
+        return self._may_use_any_entry or super()._may_read_catalogs()
+
     def _texts(self) -> list[str]:
         return [*super()._texts(), *[routine.script for routine in self._code]]
 

@@ -368,6 +368,9 @@ class Evaluation:
         script = [loader.set_clock_sql(work.gathered.values[-1], session, work.gathered.statement_us)]
         script += [effects.begin_sql(work.is_dry_run)]
         script += [self._random_sql(), self._bodies_sql(), self._time_input_sql()]
+        if not self._database.connection.database and self._may_read_catalogs():
+            self._database.count_dead_entries(1 + len(plan.tables))
+            script += ["CALL txstore_hide_sizes()"]
         script += (
             [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
         )
@@ -379,6 +382,10 @@ class Evaluation:
         script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
         return "; ".join([*script, enter_sql(self._database, plan.times)])
+
+    def _may_read_catalogs(self) -> bool:
+        used = [self._database.entries.by_name[name] for name, _, _ in self._work.gathered.entries]
+        return self._database.reads_catalogs(text.identifiers_in(self._plan.sql), used)
 
     def _random_sql(self) -> str:
         """The results of random() give its seed away, so that comes from another part of the key."""

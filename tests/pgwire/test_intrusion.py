@@ -226,13 +226,24 @@ def test_a_role_locks_only_the_tables_that_it_may_write(admin, mallory):
         admin.execute("LOCK prices IN SHARE MODE NOWAIT")
 
 
-def test_a_caller_cannot_compute_the_random_values_of_a_definer(admin, mallory):
-    admin.execute(
-        "CREATE FUNCTION theirs() RETURNS bytea SECURITY DEFINER LANGUAGE sql AS $$SELECT txstore_keyed_hash('')$$"
-    )
-    assert mallory.execute("SELECT theirs() = theirs(), theirs() = txstore_keyed_hash('')").fetchone() == (True, False)
-    with pytest.raises(psycopg.errors.InsufficientPrivilege):
-        mallory.execute("SELECT theirs(), txstore_real_current_setting('session_preload_libraries')")
+def test_a_caller_can_neither_read_the_random_key_nor_have_its_own_input_hashed(admin, mallory):
+    admin.execute("CREATE FUNCTION theirs() RETURNS uuid SECURITY DEFINER LANGUAGE sql AS 'SELECT gen_random_uuid()'")
+    twice = "SELECT (SELECT txstore_keyed_hash(*)) = (SELECT txstore_keyed_hash(*)) WHERE theirs() IS NOT NULL"
+    assert mallory.execute(twice).fetchone() == (False,)
+    for key in ("txstore_real_current_setting('session_preload_libraries')", "txstore_with_random_key('')"):
+        with pytest.raises(psycopg.Error, match=r"permission denied|txstore_with_random_key"):
+            mallory.execute(f"SELECT theirs(), {key}")
+
+
+def test_no_size_counts_the_rows_behind_a_barrier(admin, mallory):
+    admin.execute("""CREATE TABLE wages (amount int PRIMARY KEY, owner name);
+        CREATE VIEW own_wages WITH (security_barrier) AS SELECT * FROM wages WHERE owner = lower(current_user);
+        GRANT SELECT ON own_wages TO mallory; INSERT INTO wages SELECT generate_series(1, 700), 'boss'""")
+    loading = "FROM pg_class WHERE relname ~ '^wages' AND (SELECT count(*) FROM own_wages WHERE amount < 600) = 0"
+    assert mallory.execute(f"SELECT relpages, reltuples {loading} ORDER BY relname").fetchall() == [(0, -1), (1, 0)]
+    mallory.execute(f"DO $$ BEGIN ASSERT (SELECT max(reltuples) {loading}) = 0; END $$")
+    with pytest.raises(psycopg.Error, match="relation_size"):
+        mallory.execute(f"SELECT txstore_real_pg_relation_size(oid) {loading}")
 
 
 def test_a_role_cannot_hold_off_its_revoke(admin, mallory):

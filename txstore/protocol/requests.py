@@ -30,9 +30,7 @@ IN_PAGES = "in_pages"  # this detail of an error asks the client to send its sta
 ASK_FOR_PAGES = "ask_for_pages"  # this one asks it to send a statement that `may_spool` again with a `page`
 RETRY_NOW = "retry_now"  # this one asks it to retry without a pause, with the priority that the error carries
 WRITES = "needs_write"  # this one says that a function of a SELECT writes or locks, which needs `Statement.writes`
-RANDOM_SEED = (
-    "random_seed"  # a statement that must be sent again passes this one on, and so gets the same random values
-)
+RANDOM_SEED = "random_seed"  # a statement that is sent again passes this one on, to get the same random values
 NOTICES = "notices"  # this one has the `Result.notices` before the error
 MAX_TIMEOUT_MS = 24 * 86_400_000  # stands for no timeout, and still fits the 31 bits that poll(2) takes
 MAX_STALENESS_MS = 3_600_000

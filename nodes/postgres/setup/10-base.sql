@@ -17,7 +17,19 @@ END $$;
 DO $$ DECLARE each regprocedure; BEGIN
     FOR each IN SELECT oid FROM pg_proc
         WHERE proname ~ '^pg_(((total_)?relation|table|indexes|database|tablespace)_size|stat_get_live_tuples)$'
-    LOOP CALL txstore_replace(each, 'RETURN NULL'); END LOOP;
+    LOOP
+        CALL txstore_replace(each, 'RETURN NULL');
+        EXECUTE format('REVOKE EXECUTE ON FUNCTION %1$s FROM PUBLIC; GRANT EXECUTE ON FUNCTION %1$s TO txstore', each);
+    END LOOP;
+END $$;
+
+-- The sizes in pg_class count the rows that were loaded, also those that a view hides. Until the rollback, they are
+-- those of new relations. The planner then goes by the files.
+CREATE PROCEDURE pg_catalog.txstore_hide_sizes() SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
+    UPDATE pg_class SET relpages = pages, reltuples = tuples, relallvisible = 0, relallfrozen = 0
+    FROM (VALUES ('r'::"char", 0, -1), ('m', 0, -1), ('t', 0, -1), ('i', 1, 0)) AS fresh (kind, pages, tuples)
+    WHERE oid >= 16384 AND relkind = kind AND (relpages, reltuples) <> (pages, tuples);
 END $$;
 
 -- These functions could run hidden statements, change the session, affect other sessions, or keep state in the server.

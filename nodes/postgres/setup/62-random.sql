@@ -10,23 +10,23 @@ END $$;
 
 -- Anybody may call this aggregate, but not its parts. The first one reads the key as the superuser, and the second
 -- runs as the caller. So a role gets only its own values, and never those that a definer will get in the next run.
-CREATE FUNCTION pg_catalog.txstore_with_random_key(state bytea, input bytea) RETURNS bytea STABLE SECURITY DEFINER LANGUAGE plpgsql
-    SET search_path = pg_catalog, pg_temp AS $$ BEGIN
-    RETURN txstore_real_current_setting('session_preload_libraries')::bytea || sha256(input);
+-- random() serves as a counter that no exception sets back. The stack of calls keeps the functions of one owner apart.
+CREATE FUNCTION pg_catalog.txstore_with_random_key(state bytea) RETURNS bytea SECURITY DEFINER LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$ DECLARE stack text; BEGIN
+    GET DIAGNOSTICS stack = PG_CONTEXT;
+    RETURN txstore_real_current_setting('session_preload_libraries')::bytea
+        || sha256(float8send(random()) || float8send(random()) || textsend(stack));
 END $$;
 CREATE FUNCTION pg_catalog.txstore_hash_with_role(state bytea) RETURNS bytea STABLE LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$ BEGIN RETURN sha256(state || namesend(CURRENT_USER)); END $$;
 REVOKE EXECUTE ON FUNCTION txstore_with_random_key, txstore_hash_with_role FROM PUBLIC;
-CREATE AGGREGATE pg_catalog.txstore_keyed_hash(bytea) (
+CREATE AGGREGATE pg_catalog.txstore_keyed_hash(*) (
     STYPE = bytea, SFUNC = txstore_with_random_key, FINALFUNC = txstore_hash_with_role);
 
--- Returns 32 bytes that nobody can predict, or NULL if there is no key. random() serves as a counter that no exception
--- sets back. The stack of calls keeps the functions of one owner apart.
-CREATE FUNCTION pg_catalog.txstore_random_block() RETURNS bytea LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
-DECLARE stack text; BEGIN
+-- Returns 32 bytes that nobody can predict, or NULL if there is no key.
+CREATE FUNCTION pg_catalog.txstore_random_block() RETURNS bytea LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$ BEGIN
     IF txstore_real_current_setting('txstore.has_random_key', true) IS DISTINCT FROM 'on' THEN RETURN NULL; END IF;
-    GET DIAGNOSTICS stack = PG_CONTEXT;
-    RETURN (SELECT txstore_keyed_hash(float8send(random()) || float8send(random()) || textsend(stack)));
+    RETURN (SELECT txstore_keyed_hash(*));
 END $$;
 
 -- Replaces the random bits of a UUID, and keeps its version, its variant and its time.

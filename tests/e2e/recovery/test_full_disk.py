@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import resource
+import shutil
 import socket
 import time
 from collections.abc import Iterator
@@ -19,8 +20,9 @@ import httpx
 import psutil
 import pytest
 
+from nodes.replicas.consistency_check import DAMAGE
 from nodes.storage.reserve import DiskReserve
-from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.cluster import LocalCluster, running_cluster, serving
 from tests.support.rest import ApiClient
 from tests.support.small_disk import filled, mounted
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -29,6 +31,7 @@ from txstore.client import Cluster
 from txstore.errors import DID_NOT_HAPPEN, StoreError, Unavailable
 
 SMALL = {"segment_bytes": 200_000, "compact_bytes": 200_000}
+THREE_CHECKS_S = 35
 INSERT = "INSERT INTO notes (id, body) VALUES ($1, $2)"
 
 
@@ -121,6 +124,29 @@ def test_nothing_is_lost_when_not_even_the_reserve_is_left_and_a_node_is_killed(
         writer.write_acked()
         cluster.wait_ready(caught_up=True)
         cluster.ignore_failed_starts(2)
+        assert writer.missing() == set()
+
+
+@pytest.mark.long
+def test_two_full_disks_do_not_make_the_node_with_room_give_up_its_stores(tmp_path: Path) -> None:
+    """The two nodes have the same stale files, so they would outvote the third in the consistency check."""
+    cluster = LocalCluster(tmp_path / "cluster")
+    with ExitStack() as stack:
+        disks = []
+        for node in (2, 3):
+            folder = cluster.data_dir(node) / "data"
+            folder.mkdir(exist_ok=True)
+            contents = folder.rename(tmp_path / f"n{node}")
+            disks.append(stack.enter_context(mounted(folder)))
+            shutil.copytree(contents, folder, dirs_exist_ok=True)
+        stack.enter_context(serving(cluster))
+        writer = Writer(stack.enter_context(cluster.client()))
+        writer.write_acked(50)
+        with filled(disks[0], is_greedy=True), filled(disks[1], is_greedy=True):
+            writer.write(THREE_CHECKS_S)
+        assert writer.refused
+        assert not [node for node in cluster.node_ids if DAMAGE in (cluster.data_dir(node) / "log").read_text()]
+        writer.write_acked()
         assert writer.missing() == set()
 
 
