@@ -35,7 +35,7 @@ from nodes.postgres.replay import Replayed, ReplayRecorder
 from nodes.postgres.sandbox import Sandbox, relations_in
 from nodes.postgres.spilled import EvaluateSpilled, SpilledEvaluation
 from nodes.postgres.worker import with_database
-from nodes.sql import routines, sequences, text, tree
+from nodes.sql import routines, sequences, tree
 from nodes.sql.gather import changes, rows
 from nodes.sql.gather.constraints import is_deferred, sides_of
 from nodes.sql.gather.indexes import detail_of
@@ -215,7 +215,8 @@ class _Run(Evaluation):
         database, known = self._database, self._database.entries
         names = {*self._discovery.exact_keys, *[each.trigger for each in self._discovery.events]}
         own = [known.by_name[each] for each in {*names, *[name for name, _, _ in self._work.gathered.entries]}]
-        in_text, words = text.identifiers_in(self._plan.sql), set[str]()
+        in_text = self._identifiers
+        words: set[str] = set()
         while True:
             reached = database.with_named([*own, *known.mentioned(in_text | words)])
             self._code = [each for each in reached if each.kind in ROUTINES]

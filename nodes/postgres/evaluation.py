@@ -34,7 +34,7 @@ from nodes.postgres.creation import refuse_other_sessions
 from nodes.postgres.database import SCRATCH_SCHEMA, EmbeddedDatabase
 from nodes.postgres.loader import report_damage
 from nodes.postgres.privileges import as_json
-from nodes.postgres.rewriting import may_read_relative_times, time_parameter
+from nodes.postgres.rewriting import may_read_relative_times, needs_soft_errors, time_parameter
 from nodes.postgres.temp_files import space
 from nodes.postgres.worker import process, with_database
 from nodes.sql import routines, text
@@ -145,6 +145,7 @@ class Evaluation:
         self._rows = [
             rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
         ]
+        self._identifiers = text.identifiers_in(self._plan.sql)
         self._spooled_pages = 0
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
 
@@ -156,7 +157,7 @@ class Evaluation:
         if any(map(database.entries.table, self._work.gathered.absent)):
             return GatherResult(is_stale=True)
         keys = [database.entries.by_name[each.key.name] for each in plan.references if each.detail.has_action]
-        self._load([*filter(None, entries), *keys, *database.referenced(text.identifiers_in(plan.sql))])
+        self._load([*filter(None, entries), *keys, *database.referenced(self._identifiers)])
         database.refuse_broken([*filter(None, entries), *keys])
         filled = {
             each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
@@ -383,9 +384,11 @@ class Evaluation:
         script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
         return "; ".join([*script, enter_sql(self._database, plan.times)])
 
+    def _used_entries(self) -> list[TableDef]:
+        return [self._database.entries.by_name[name] for name, _, _ in self._work.gathered.entries]
+
     def _may_read_catalogs(self) -> bool:
-        used = [self._database.entries.by_name[name] for name, _, _ in self._work.gathered.entries]
-        return self._database.reads_catalogs(text.identifiers_in(self._plan.sql), used)
+        return self._database.reads_catalogs(self._identifiers, self._used_entries())
 
     def _random_sql(self) -> str:
         """The results of random() give its seed away, so that comes from another part of the key."""
@@ -411,6 +414,9 @@ class Evaluation:
         if not may_read_relative_times(self._texts(), data, plan.runs_code):
             return ""
         if not all(map(types.is_built_in, plan.parameters)):  # `time_parameter` needs the built-in functions for these
+            return ""
+        reached = self._database.with_named(self._database.named(self._identifiers) + self._used_entries())
+        if any(map(needs_soft_errors, [*self._texts(), *[entry.script for entry in reached]])):
             return ""
         self._database.count_dead_entries(1)
         return "CALL txstore_replace_time_input()"
@@ -523,8 +529,7 @@ class Evaluation:
         return deltas
 
     def _acting_roles(self) -> set[int]:
-        used = [self._database.entries.by_name[name] for name, _, _ in self._work.gathered.entries]
-        return permission_checks.acting_roles(self._database, self._plan, used)
+        return permission_checks.acting_roles(self._database, self._plan, self._used_entries())
 
 
 def _left_out_notice(database: EmbeddedDatabase, name: str) -> dict[str, str]:

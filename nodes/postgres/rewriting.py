@@ -128,11 +128,16 @@ def mentions_relative_time(sql: str) -> bool:
 
 
 def may_read_relative_times(texts: list[str], data: Iterable[bytes], runs_code: bool) -> bool:
-    """Returns whether a statement may convert 'now' and the like without a cast, and can have other input functions.
+    """Returns whether a statement may convert 'now' and the like without a cast.
     `texts` are its own and those of its routines. `data` has its parameters and its rows."""
-    if not (runs_code or _CONVERTS_TEXTS.search(texts[0])) or any(map(_TESTS_TEXTS.search, texts)):
+    if not (runs_code or _CONVERTS_TEXTS.search(texts[0])):
         return False
     return any(map(_RELATIVE_TIME_VALUE.search, chain(map(str.encode, texts), data)))
+
+
+def needs_soft_errors(sql: str) -> bool:
+    """Returns whether it may try a conversion without raising its error, which only built-in input functions allow."""
+    return _TESTS_TEXTS.search(sql) is not None
 
 
 def mentions_keywords(sql: str) -> bool:

@@ -31,6 +31,7 @@ LONG_SCRIPTS = (
     "embedded_postgres",
     "not_valid",
     "extensions",
+    "hidden_dependencies",
 )
 
 

@@ -25,6 +25,11 @@ Objects = dict[str, PgObject]  # by their ids in the embedded database
 _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _NEVER_COMPUTED_WITH = (schema.TABLE, schema.VIEW, schema.INDEX, schema.SEQUENCE, schema.FOREIGN_KEY, schema.TRIGGER)
+# With these, a function that claims to be IMMUTABLE depends on something that its body does not name.
+_READS_LABELS = {"enum_first", "enum_last", "enum_range"}
+_READS_FIELD_NAMES = {"to_json", "to_jsonb", "row_to_json", "array_to_json", "hstore"}
+_READS_ROLE = {"current_user", "current_role", "getpgusername", "pg_has_role"}
+_WHOLE_ROW = " :varattno 0 "
 
 MAX_INCREMENT = 1 << 31  # the step for all values of a statement must fit in 64 bits
 MAX_CACHED = 1_000_000  # PostgreSQL counts through the cache in a loop that cannot be interrupted
@@ -79,6 +84,17 @@ class SchemaDiff:
         for id in [id for id, each in self.old.items() if each.kind == schema.TABLE]:
             self._require_foreign_keys(id)
         self._refuse_changed_results(entries)
+        self._refuse_changed_roles()
+
+    def _refuse_changed_roles(self) -> None:
+        """The keys of an index are computed as the owner of its table."""
+        for id in [] if self._is_restore else self.of_kind(schema.TABLE):
+            if id not in self.old or self.before[id].privileges.owner == self.after[id].privileges.owner:
+                continue
+            for routine in routines.with_stored_results(self._entries, self._entries.indexes(self.old[id])):
+                if _READS_ROLE & routines.names_in(routine.script):
+                    message = f"another owner for {self.old[id].sql_name} while an index uses {routine.sql_name}"
+                    raise NotSupported(f"{message}, which depends on the role: drop that index first")
 
     def _refuse_changed_results(self, entries: Catalog) -> None:
         """Loading a row computes its generated columns and index keys again, and must get the stored values."""
@@ -216,6 +232,7 @@ class SchemaDiff:
         if (
             self.before[id].filenode != self.after[id].filenode
             or id in self.relabelled
+            or self._changes_indexed_row(id)
             or [previous.positions.get(number) for number in key] != old_key
         ):
             return True
@@ -235,6 +252,14 @@ class SchemaDiff:
             for each in [self.after[at] for at in self.of_kind(schema.INDEX, id) if not self.old_id(at)]
             if each.keys or each.using
         )
+
+    def _changes_indexed_row(self, id: str) -> bool:
+        """Returns whether an index uses the whole row, and that gets other fields."""
+        indexes = [self.after[at] for at in self.of_kind(schema.INDEX, id)]
+        if not any(_WHOLE_ROW in f"{index.tree}{index.condition_tree}" for index in indexes):
+            return False
+        old, new = ([(c.number, c.name, c.type) for c in columns.values()] for columns in self.columns(id))
+        return old != new
 
     def _declared_shard_key(self, id: str, mapped: MappedTable) -> tuple[int, ...]:
         table, declared = mapped.table, self._shard_by.get(id, ())
@@ -299,7 +324,9 @@ def _changes_results(
         return is_named or not names.isdisjoint(old.members)
     if old.kind == schema.TYPE and not old.labels:  # a field may have a new name
         lost = routines.names_in(old.script.partition(";")[0]) - routines.names_in(new.script.partition(";")[0])
-        return not names.isdisjoint(lost)
+        return bool(names & lost or (lost and _READS_FIELD_NAMES & routines.names_in(routine.script)))
+    if old.labels != new.labels and _READS_LABELS & routines.names_in(routine.script):
+        return True
     return any(schema.literal(label) in routine.script for _, label in old.labels.items() - new.labels.items())
 
 

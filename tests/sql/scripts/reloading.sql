@@ -71,3 +71,13 @@ CREATE TABLE mixed (id int PRIMARY KEY, v int GENERATED ALWAYS AS (id + 1) VIRTU
 INSERT INTO mixed (id, n) VALUES (1, 111)
 ALTER TABLE mixed ALTER v TYPE bigint
 UPDATE mixed SET id = 2 RETURNING old.*, new.*
+-- An index follows its whole row.
+CREATE TABLE whole (id int PRIMARY KEY, a int)
+CREATE UNIQUE INDEX ON whole (a) WHERE whole IS NOT NULL
+INSERT INTO whole VALUES (1, 1)
+ALTER TABLE whole ADD b int
+DELETE FROM whole
+INSERT INTO whole VALUES (2, 1, 1)
+ALTER TABLE whole RENAME b TO c
+ALTER TABLE whole DROP c
+INSERT INTO whole VALUES (3, 1) -- fails

@@ -1,0 +1,12 @@
+-- The function of an index may depend on what it does not name.
+CREATE TYPE grade AS ENUM ('a', 'c')
+CREATE TYPE graded AS (mark grade)
+CREATE FUNCTION ranked(graded) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT concat(enum_range($1.mark), to_jsonb($1), current_user)'
+CREATE TABLE exams (result graded)
+CREATE INDEX ON exams (ranked(result))
+ALTER TYPE grade ADD VALUE 'b' -- refused
+ALTER TYPE graded RENAME ATTRIBUTE mark TO other -- refused
+ALTER TABLE exams OWNER TO pg_database_owner -- refused
+-- A word such as tomorrow does not turn the test of a text into an error.
+CREATE VIEW tested AS SELECT pg_input_is_valid('junk', 'date') AS is_date
+DO $$BEGIN PERFORM 'tomorrow' FROM tested WHERE is_date; END$$
