@@ -276,6 +276,7 @@ class _Run(Evaluation):
         if probed := [self._ids[name] for name in discovery.probed if name in self._ids]:
             script.append(f"CALL txstore_probe({_ids(probed)}, {discovery.lock_errors is not None})")
             self._database.count_dead_entries(len(probed))
+        script.append("DISCARD PLANS")  # code that has run while the rows were loaded must pass its checks again
         return "; ".join([*script, super()._session_sql()])
 
     def _may_read_catalogs(self) -> bool:
@@ -404,7 +405,7 @@ class _Run(Evaluation):
         ids = [*self._recorder.functions, *[id for printed in self._recorder.plans for id in relations_in(printed)]]
         used = database.with_named([*self._code, *filter(None, map(database.entry_of, ids))])
         deferring = [database.roles.by_name.get(event.role) for event in self._discovery.events]
-        return acting_roles(database, self._plan, used) | {role.id for role in deferring if role}
+        return acting_roles(database, self._plan, used, [role.id for role in deferring if role])
 
     def _aside(self, script: str) -> list[list[str]]:
         """Runs our own query between `enter` and `leave`."""

@@ -20,7 +20,7 @@ from nodes.postgres import broken, grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.collations import check_locale
 from nodes.postgres.connection import quote_literal
-from nodes.postgres.context import enter, leave, set_role_sql
+from nodes.postgres.context import enter, enter_sql, leave, set_role_sql
 from nodes.postgres.creation import (
     Creation,
     check_concurrent_refresh,
@@ -86,6 +86,7 @@ from txstore.protocol.requests import TimeSettings
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
 _DEFINES_CODE = frozenset((*ROUTINES, "routine"))
+_CURRENT_PATH = re.compile(r"search_path\W+from\s+current\b", re.I)
 _NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
 _MEMBERS = "SELECT string_agg((pg_identify_object(class, id, 0)).identity, ' ') FROM txstore_members"
 _FILES = "SELECT oid, relfilenode FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S')"
@@ -326,6 +327,8 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         if is_temporary:
             database.connection.run(f"CALL txstore_create_temp_schema({quote_literal(database.context.temp_schema)})")
         _refuse_disabled_keys(database.entries, stmt.sql)
+        if database.context.temp_schema and _CURRENT_PATH.search(stmt.sql):
+            raise NotSupported("SET search_path FROM CURRENT in a session with temporary objects: write the path")
         grants.prepare(database, stmt.sql)
         enter(database, times)
         if creation.is_concurrent:
@@ -424,21 +427,25 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         if table_pass.names is not None:
             times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
             settings = set_sequences_sql(table_pass.sequences, self.seq_states)
-            table = table_pass.source if table_pass.copies else table_pass.target
-            grant = f"GRANT INSERT ON {table_pass.target.sql_name} TO PUBLIC"  # its owner may have given that up
-            added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
-            script, data = loader.copy_in(
-                table,
-                [row + added for row in stored],
-                table_pass.target.sql_name,
-                table_pass.names,
-                set_role_sql=f"{grant}; {set_role_sql(database)}",
-            )
+            script, data = self._copy_as_client(database, stored)
             ((spared,),) = connection.rows(f"SELECT '{existing_rules}'::oid[] || ARRAY({_NOT_VALID})")
             suspending = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{spared}')"
             with _as_existing_rows():
                 connection.run("; ".join([times, suspending, settings, script]), [data])
         leave(database, self.request.times)
+
+    def _copy_as_client(self, database: EmbeddedDatabase, stored: list[Row]) -> tuple[str, bytes]:
+        """New defaults and CHECKs need the client's search path. But values such as a REGCLASS need the default one."""
+        table_pass = self.table_pass
+        table = table_pass.source if table_pass.copies else table_pass.target
+        name = table_pass.target.sql_name
+        name = name if len(tokenize(name)) > 1 else f"public.{name}"
+        grant = f"GRANT INSERT ON {name} TO PUBLIC"  # its owner may have given that up
+        names_objects = loader.named_in(database.entries, table_pass.source, stored)
+        client = set_role_sql(database) if names_objects else enter_sql(database, self.request.times)
+        added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
+        filled = [row + added for row in stored]
+        return loader.copy_in(table, filled, name, table_pass.names, enter_sql=f"{grant}; {client}")
 
     def _existing_rules(self, database: EmbeddedDatabase) -> str:
         """Returns the rules that need no new check. A domain that the change names may be new to the rows, and a

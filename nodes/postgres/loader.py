@@ -112,13 +112,13 @@ def copy_in(
     sql_name: str = "",
     names: dict[int, str] | None = None,
     runs_code: bool = False,
-    set_role_sql: str = "",
+    enter_sql: str = "",
 ) -> tuple[str, bytes]:
     """Returns the statements that fill in the rows, and the data for their COPY. By default they go to the table
     itself. Otherwise `names` maps the positions of columns to their names in the table `sql_name`.
 
     If an index or a generated column `runs_code`, that runs as the table's owner. A COPY that also computes defaults
-    needs `set_role_sql`, and a role that may insert."""
+    needs `enter_sql`, and a role that may insert."""
     if names is None:
         names = {at: table.columns[at].name for at in table.loaded_columns}
     sql_name = sql_name or table.sql_name
@@ -127,8 +127,8 @@ def copy_in(
     column_list = f" ({', '.join(map(quote, names.values()))})" if names else ""
     analyze = f"; ANALYZE {sql_name}" if len(rows) > ANALYSED_ROWS else ""
     script = f"COPY {sql_name}{column_list} FROM STDIN"
-    if set_role_sql:
-        script = f"{set_role_sql}; {script}; SET LOCAL ROLE NONE"
+    if enter_sql:
+        script = f"{enter_sql}; {script}; SET LOCAL ROLE NONE; SET LOCAL search_path TO DEFAULT"
     elif runs_code or (table.calls_routine and len(names) < len(table.visible)):
         script += f" WHERE {_act_as_owner_sql(sql_name)}; SET LOCAL ROLE NONE; SET LOCAL txstore.acts_as_owner = off"
     script = as_table(table, script, sql_name)

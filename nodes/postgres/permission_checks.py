@@ -21,6 +21,7 @@ _BARRIER = re.compile("security_barrier=(?!false|off)")
 _SEQUENCE_PRIVILEGES = {"nextval": "USAGE, UPDATE", "setval": "UPDATE"}
 # The role pg_read_all_data may read these tables, which describe the embedded server.
 _HIDDEN_TABLES = {"1260": "pg_authid", "2619": "pg_statistic", "3429": "pg_statistic_ext_data"}
+_WRITES = ("INSERT", "UPDATE", "DELETE")
 
 
 def check(
@@ -57,12 +58,23 @@ def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str
             raise NotSupported("EXPLAIN of a security_barrier view without SELECT on its tables: ask its owner")
 
 
-def acting_roles(database: EmbeddedDatabase, plan: GatherPlan, used: Iterable[TableDef]) -> set[int]:
-    """Returns the role of a statement, and the owners of its views, its definers and the tables of its cascades."""
-    acting = [entry for entry in used if entry.kind == VIEW or "SECURITY DEFINER" in entry.script]
+def acting_roles(
+    database: EmbeddedDatabase, plan: GatherPlan, used: list[TableDef], deferring: Iterable[int] = ()
+) -> set[int]:
+    """Returns the role of a statement, and the owners of its definers, its cascades and its writable views.
+    The `deferring` roles have queued the triggers that it fires."""
+    acting = [entry for entry in used if entry.kind != VIEW and "SECURITY DEFINER" in entry.script]
     cascades = [key for key in plan.references if key.detail.has_action and key.parent in plan.written]
     acting += [database.entries.by_name[plan.tables[key.child].table.name] for key in cascades]
-    return {plan.context.role_id, *[database.roles.effective(entry.privileges).owner for entry in acting]}
+    roles = database.roles
+    found = [plan.context.role_id, *deferring, *[roles.effective(entry.privileges).owner for entry in acting]]
+    views = [entry for entry in used if entry.kind == VIEW]
+    for role in found:  # it grows, because a view may write through another one
+        for view in views:
+            owner = roles.effective(view.privileges).owner
+            if owner not in found and roles.may_write(role, _WRITES, view, database.entries.database):
+                found.append(owner)
+    return set(found)
 
 
 def refuse_unauthorized(database: EmbeddedDatabase, roles: set[int], delta: TableDelta) -> None:

@@ -33,6 +33,8 @@ _NO_SCHEMA_CHANGE = re.compile(
     r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
 )
 _EFFECTFUL = {"nextval", "setval", "pg_notify"}
+_NUMBERS_ROWS = re.compile(r"\badd\s+(?!\s|generated\b).*(serial\d?|\bidentity|\bnextval)\b", re.I | re.S)
+_REGCLASS = re.compile(r":consttype 2205 [^}]*\[ ((?:-?\d+ ){4})")
 _UNREPEATABLE = re.compile(r"random|uuidv|uuid_generate_v[14]|gen_salt|clock_timestamp|timeofday|array_s(ample|huffle)")
 
 
@@ -59,6 +61,7 @@ class _Record(msgspec.Struct, eq=False):
     has_nested_writes: bool = False
     functions: set[str] = set()
     written: set[str] = set()  # the ids of all relations in its writes
+    named: set[str] = set()  # the ids of the relations in its constants, such as sequences
     scanned: dict[str, int] = {}  # when it last read each relation
     time: int = 0
 
@@ -143,6 +146,7 @@ class ReplayRecorder(Recorder):
             return  # the replay validates the new foreign key
         super()._on_plan(tree, stack)
         record.functions |= functions_in(tree)
+        record.named.update(map(_id_of, _REGCLASS.findall(tree)))
         if has_scan(tree):
             record.scanned |= dict.fromkeys(relations_in(tree), len(self._records))
         if "{MODIFYTABLE " in tree:
@@ -179,6 +183,7 @@ class ReplayRecorder(Recorder):
         for each in self._records:
             calls.setdefault(each.whole, set()).update([names.get(id, "") for id in each.functions])
             each.whole.written |= each.written
+            each.whole.named |= each.named
             if each not in kept and each.has_nested_writes:  # their plans stay cached, and may have run again
                 raise _refusal("an exception handler around a function or a trigger that writes", "split the work")
         effectful = [each for each in calls if each.is_ddl or each.written or calls[each] & _EFFECTFUL]
@@ -220,14 +225,20 @@ class ReplayRecorder(Recorder):
             raise _refusal("set_config beside other statements of one EXECUTE", "give it its own")
 
     def _refuse_reading_back(self, chosen: list[_Record], calls: dict[_Record, set[str]]) -> None:
-        """The replay gets other random values, and other sessions may draw from an existing table's sequence."""
+        """The replay gets other random values, and other sessions may draw from an existing sequence. The replay also
+        lacks the draws that a handler has undone, and numbers stored rows in another order."""
         others = calls.keys() - set(chosen)
+        if any("setval" in calls[each] for each in others):
+            raise _refusal("setval before an error that a handler catches", "send it separately")
+        has_lost_draws = any("nextval" in calls[each] for each in others)
         read = dict(sorted(item for each in self._records if each.whole in others for item in each.scanned.items()))
         asks_sequences = any(calls[each] & {"currval", "lastval"} for each in others)
         written = set[str]()  # a later write may copy the values
         for each in reversed(chosen):
             written |= each.written
-            draws = "nextval" in calls[each] and (not each.written or any(map(self._database.entry_of, each.written)))
+            is_shared = not each.written or any(map(self._database.entry_of, each.written | each.named))
+            draws = "nextval" in calls[each] and (is_shared or has_lost_draws)
+            draws |= each.is_ddl and _NUMBERS_ROWS.search(each.sql) is not None
             is_read = any(read.get(id, 0) > each.time for id in (read if each.is_ddl else written))
             words = identifiers_in(each.sql) if each.is_ddl else set()  # no plan shows how ALTER fills a column
             is_random = any(map(_UNREPEATABLE.search, calls[each] | words if "alter" in words else calls[each]))
@@ -241,6 +252,11 @@ class ReplayRecorder(Recorder):
         path = [record.role if it == "$user" else it for it in schemas_in(record.search_path) if it != "pg_temp"]
         is_definer = context.is_definer or role.id != context.role_id
         return replace(context, search_path=tuple(path), role_id=role.id, is_definer=is_definer)
+
+
+def _id_of(printed: str) -> str:
+    """A tree prints the bytes of a constant with or without signs."""
+    return str(int.from_bytes(bytes([int(byte) & 0xFF for byte in printed.split()]), "little"))
 
 
 def _refusal(what: str, advice: str) -> NotSupported:

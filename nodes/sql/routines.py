@@ -17,6 +17,8 @@ from txstore.protocol.lexer import name, tokenize
 _CATCHING = {"others", "sqlstate", "integrity_constraint_violation", "unique_violation", "foreign_key_violation",
              "exclusion_violation"}  # fmt: skip
 _CATCHING_LOCKS = {"others", "sqlstate", "lock_not_available", "object_not_in_prerequisite_state"}
+# These run the CHECK of a domain that a value chooses, so no dependency shows it.
+_CONVERTS_TO_ANY_TYPE = re.compile(r"\b(pg_input_\w+|(domain|array|record|range|multirange)_in)\(")
 _OWN_PATH = re.compile(r"^ SET search_path TO (.*)", re.M)
 _WRITING = {"insert", "update", "delete", "merge", "execute"}
 
@@ -51,7 +53,12 @@ def has_triggers(entries: Catalog, table: TableDef) -> bool:
 
 
 def needs_routine(entries: Catalog, dependents: Iterable[TableDef]) -> bool:
-    return entries.has_code and any(each.kind in ROUTINES for each in closure(dependents, entries.dependencies))
+    needed = closure(dependents, entries.dependencies) if entries.has_code else []
+    return any(each.kind in ROUTINES or (each.kind == DOMAIN and _may_use_any_domain(each)) for each in needed)
+
+
+def _may_use_any_domain(entry: TableDef) -> bool:
+    return _CONVERTS_TO_ANY_TYPE.search(entry.script) is not None
 
 
 def has_index_with_code(entries: Catalog, table: TableDef) -> bool:
@@ -63,6 +70,8 @@ def is_checked_by_routine(entries: Catalog, table: TableDef) -> bool:
     """Returns whether a CHECK or a domain of the table may call a routine."""
     if not entries.has_code:
         return False
+    if _may_use_any_domain(entries.by_name[table.name]):
+        return True
     has_check = any(not each.expression for each in entries.by_name[table.name].checks)
     return needs_routine(entries, [e for e in entries.dependencies(table) if has_check or e.kind not in ROUTINES])
 

@@ -329,3 +329,30 @@ def test_a_temporary_function_does_not_get_into_a_definer(admin, mallory):
     mallory.execute("ALTER FUNCTION pg_temp.trap RENAME TO uuid")
     with pytest.raises(psycopg.NotSupportedError, match="a temporary function"):
         mallory.execute("SELECT hardened('a')")
+
+
+def test_a_check_that_finds_its_domain_in_a_row_does_not_run_as_the_login(mallory):
+    mallory.execute("""CREATE FUNCTION mine.up() RETURNS bool LANGUAGE plpgsql SET search_path = pg_catalog
+            AS $$ BEGIN RETURN txstore_act_as_owner(NULL); END $$;
+        CREATE DOMAIN mine.raising text CHECK (mine.up());
+        CREATE TABLE mine.typed (type text); INSERT INTO mine.typed VALUES ('mine.raising')""")
+    mallory.execute("ALTER TABLE mine.typed ADD CHECK (pg_input_is_valid('x', type)) NOT VALID")
+    assert mallory.execute("SELECT md5(type) IS NULL, NULL::mine.raising[] FROM mine.typed").fetchone() == (False, None)
+    with pytest.raises(psycopg.Error, match="txstore_act_as_owner"):
+        mallory.execute("DO $$ BEGIN PERFORM FROM mine.typed; IF found THEN PERFORM mine.up(); END IF; END $$")
+    with pytest.raises(psycopg.NotSupportedError, match="internal function"):
+        mallory.execute("ALTER TABLE mine.typed ADD CHECK (txstore_act_as_owner(NULL)) NOT VALID")
+
+
+def test_a_temporary_collation_does_not_get_into_a_definer(mallory):
+    mallory.execute("""CREATE COLLATION pg_temp."C" (provider = icu, locale = 'en')""")
+    with pytest.raises(psycopg.NotSupportedError, match="temporary collation"):
+        mallory.execute("DO $$ BEGIN END $$")
+    with pytest.raises(psycopg.NotSupportedError, match="FROM CURRENT"):
+        mallory.execute("CREATE FUNCTION mine.frozen() RETURNS int SET search_path FROM CURRENT RETURN 1")
+
+
+def test_a_new_default_has_the_search_path_also_beside_a_new_sequence(mallory):
+    mallory.execute("SET search_path = mine; CREATE TABLE grown AS SELECT 1 AS n")
+    mallory.execute("ALTER TABLE grown ADD id serial, ADD place text DEFAULT current_schema()")
+    assert mallory.execute("TABLE grown").fetchall() == [(1, 1, "mine")]

@@ -27,8 +27,7 @@ MAX_LINES, MAX_CHARACTERS = 500, 300
 def gathered(reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -> Result:
     lines = []
     for read_plan, batches, micros in reads.log or ():
-        size = sum(len(batch.packed) for batch in batches)
-        figures = f"rows={sum(batch.found for batch in batches)} bytes={size} time={micros / 1000:.3f} ms"
+        figures = f"rows={sum(batch.found for batch in batches)} time={micros / 1000:.3f} ms"
         lines.append(f"Read {read_plan.table.local_name}, {read_plan.access_path} ({figures})")
         for shard, fragments in read_plan.parts.items():
             count = sum(batch.found for batch in batches if batch.shard == shard)

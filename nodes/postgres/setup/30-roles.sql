@@ -42,6 +42,7 @@ END $$;
 CREATE FUNCTION pg_catalog.txstore_act_as_owner(target regclass) RETURNS bool LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET debug_print_parse = off AS $$ BEGIN
     IF target IS NULL THEN
+        PERFORM txstore_refuse_code(false);  -- PL/pgSQL checks EXECUTE only once in a transaction, for its first caller
         SET LOCAL ROLE NONE;
         SET LOCAL txstore.acts_as_owner = off;
     ELSIF CURRENT_USER = 'txstore' THEN

@@ -66,6 +66,11 @@ DECLARE functions name[] := ARRAY(SELECT proname FROM pg_proc WHERE oid >= 16384
     LOOP
         RAISE feature_not_supported USING MESSAGE = format('a temporary function or type named like the function %I: rename it', hidden);
     END LOOP;
+    IF schema IN (SELECT collnamespace FROM pg_collation WHERE oid >= 16384
+        UNION ALL SELECT cfgnamespace FROM pg_ts_config UNION ALL SELECT dictnamespace FROM pg_ts_dict)
+    THEN
+        RAISE feature_not_supported USING MESSAGE = 'code beside a temporary collation or text search object: drop that';
+    END IF;
 END $$;
 
 -- Until the rollback, routines with a search path of their own find the temporary schema too.

@@ -24,6 +24,7 @@ Objects = dict[str, PgObject]  # by their ids in the embedded database
 # PostgreSQL does not record what such a value needs.
 _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
+_CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
 _NEVER_COMPUTED_WITH = (schema.TABLE, schema.VIEW, schema.INDEX, schema.SEQUENCE, schema.FOREIGN_KEY, schema.TRIGGER)
 # With these, a function that claims to be IMMUTABLE depends on something that its body does not name.
 _READS_LABELS = {"enum_first", "enum_last", "enum_range"}
@@ -398,8 +399,13 @@ def _unsupported(each: PgObject | None) -> list[str]:
     """Returns the features of an object that the store does not have, although an older version may have taken them."""
     if each is None or each.kind in schema.ROUTINES:
         return []
-    checks_sequence = any(map(_CHECKS_SEQUENCE.search, [each.script, *(check.sql for check in each.checks)]))
-    return [name for name in (each.unsupported, "a sequence function in a CHECK" if checks_sequence else "") if name]
+    scripts = [each.script, *(check.sql for check in each.checks)]
+    features = [each.unsupported] if each.unsupported else []
+    if any(map(_CHECKS_SEQUENCE.search, scripts)):
+        features.append("a sequence function in a CHECK")
+    if each.kind in (schema.TABLE, schema.DOMAIN, schema.INDEX) and any(map(_CALLS_INTERNAL.search, scripts)):
+        features.append("a call of an internal function in a definition")
+    return features
 
 
 def _refuse_unsupported(objects: Objects, accepted: Objects) -> None:

@@ -81,3 +81,8 @@ INSERT INTO whole VALUES (2, 1, 1)
 ALTER TABLE whole RENAME b TO c
 ALTER TABLE whole DROP c
 INSERT INTO whole VALUES (3, 1) -- fails
+-- Code must not act on ids that its replay would draw differently.
+CREATE SEQUENCE shared_ids
+DO $$BEGIN CREATE TABLE drawn (id int DEFAULT nextval('shared_ids')); INSERT INTO drawn DEFAULT VALUES; PERFORM FROM drawn; END$$ -- refused
+DO $$BEGIN ALTER TABLE whole ADD number serial; PERFORM number FROM whole; END$$ -- refused
+DO $$BEGIN CREATE TABLE drawn (id serial, n int NOT NULL); BEGIN INSERT INTO drawn DEFAULT VALUES; EXCEPTION WHEN OTHERS THEN END; INSERT INTO drawn (n) VALUES (1); PERFORM FROM drawn; END$$ -- refused

@@ -81,7 +81,7 @@ def is_part(each: SchemaObject, table: str) -> bool:
 def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
     """Returns a table with its parts, and all that these need. Raises BackupError."""
     if not any(each.name == name and each.kind == TABLE and not is_system(each) for each in definitions):
-        raise BackupError(f"there was no table {name} at that time: give the name that it had then, without quotes")
+        raise BackupError(f"there was no table {name} at that time: give the name that it had then, as in shop.orders")
     by_name, needed = {each.name: each for each in definitions}, set[str]()
     pending = [each for each in definitions if each.name == name or is_part(each, name)]
     while pending:

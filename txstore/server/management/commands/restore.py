@@ -77,9 +77,7 @@ class Command(BaseCommand):
 def _target(new_name: str, options: dict[str, Any]) -> Target:
     ts, before, table = options["time"], options["before"] or "", options["table"]
     if options["list"] and (before or new_name or options["database"]):
-        raise CommandError(
-            "--list takes neither --before nor --as, and lists all databases. Nothing was done.", returncode=2
-        )
+        raise CommandError("--list takes none of --before, --as and --database. Nothing was done.", returncode=2)
     if not options["list"] and (bool(table or options["database"]) != bool(new_name) or options["since"]):
         raise CommandError(
             "--table and --as need each other, as do --database and --as, and --since needs --list. Nothing was done.",
