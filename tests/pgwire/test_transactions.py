@@ -267,7 +267,7 @@ def test_a_session_can_name_itself_by_a_call(server: SqlServer, action: str, err
 
 @pytest.mark.parametrize(("action", "error"), [("cancel", errors.QueryCanceled), ("terminate", errors.AdminShutdown)])
 def test_a_user_can_stop_only_the_own_sessions(server, connection, table: str, action: str, error: type) -> None:
-    server.shell(f"User.objects.create_superuser('{action}', password={PASSWORD!a})")
+    connection.execute(f"CREATE USER {action} PASSWORD '{PASSWORD}' IN ROLE writers")
     stop = f"SELECT pg_{action}_backend(%s)"
     with closing(server.connect()) as victim, server.connect(action) as outsider, ThreadPoolExecutor(1) as pool:
         number = victim.info.backend_pid

@@ -155,9 +155,9 @@ def test_requests_that_share_a_transaction_of_a_sequence_get_different_values(si
     assert sorted(values) == list(range(3, 15))
 
 
-def test_a_node_gives_out_the_values_that_it_has_cached(simulation: Simulation) -> None:
+def test_no_node_keeps_values_despite_cache(simulation: Simulation) -> None:
     drawn = [
         wait_for_response(simulation, simulation.submit([("next_values", [2])], node)).results[0].rows
         for node in (1, 2, 1)
     ]
-    assert drawn == [[[1], [2]], [[21], [22]], [[3], [4]]]
+    assert drawn == [[[1], [2]], [[3], [4]], [[5], [6]]]

@@ -121,9 +121,14 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
     assert public("prokind = 'p'") == set()
     assert public("oid IN (SELECT lanvalidator FROM pg_language)") == set()
     # These run as the superuser, so they must never get an object of a user.
-    assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {"pg_notify", "set_config", "txstore_mark"}
+    assert public("prosecdef AND proname !~ '^pg_(try_)?advisory_'") == {
+        "pg_notify",
+        "set_config",
+        "txstore_mark",
+        "txstore_number_planning",
+    }
     assert public("prosecdef AND NOT proargtypes::regtype[] <@ '{text, bool, int4, int8}'") == set()
-    is_ours_and_text = "oid >= 12000 AND pronamespace = 11 AND probin IS NULL AND prosqlbody IS NULL"
+    is_ours_and_text = "oid >= 12000 AND pronamespace = 11 AND probin IS NULL AND prosqlbody IS NULL AND prokind <> 'a'"
     assert public(f"{is_ours_and_text} AND concat(proconfig) !~ 'search_path=pg_catalog'") == {
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",
         "txstore_version", "txstore_write_out",
