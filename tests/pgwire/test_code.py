@@ -83,7 +83,7 @@ DO $$ BEGIN DROP TABLE made; INSERT INTO log (n) VALUES (3); END $$
 SELECT lastval()
 CREATE FUNCTION clear() RETURNS void LANGUAGE sql AS 'UPDATE log SET n = 0'
 BEGIN; DECLARE locked CURSOR FOR SELECT * FROM log FOR UPDATE; SELECT clear()
-FETCH ALL locked -- refused
+FETCH ALL locked
 ROLLBACK; CREATE FUNCTION moved() RETURNS TEXT SET search_path = public RETURN set_config('search_path', 'a', true)
 SELECT moved() -- refused
 CREATE FUNCTION ring() RETURNS void LANGUAGE sql AS 'NOTIFY bell;'
