@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from nodes.core.replicated_log import TICK_MS
 from nodes.gateway.base.errors import StalePlan
@@ -27,6 +28,7 @@ from nodes.sql import feed
 from nodes.sql.databases import require_database
 from nodes.sql.feed import FeedPosition, MergeChanges, StreamChanges
 from nodes.sql.prepare import check_reserved_table
+from nodes.sql.privileges import privileges_for_past
 from nodes.sql.schema import CATALOG_TABLE, TABLE, UPSERTS, Fragment, Lock, TableDef
 from txstore.errors import BadRequest, Forbidden, NotFound, TooManyRequests, Unavailable
 from txstore.protocol import notifications
@@ -179,6 +181,9 @@ class FeedServer:
         ts = until or await self._timestamp(AsOf(), deadline)
         table = await self._check_privileges(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)
+        for earlier in [stream.table for stream in streams if stream.table.id != table.id]:
+            privileges = privileges_for_past(earlier, table)
+            gateway.statements.authorizer.check_feed(replace(table, privileges=privileges), request)
         merge = MergeChanges(table.id, streams[0].columns if streams else feed.columns_of(table), [], ts, request.limit)
         for count, stream in enumerate(streams):
             is_full = count >= MAX_STREAMS or merge.size >= feed.PAGE_BYTES

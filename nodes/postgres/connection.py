@@ -184,6 +184,9 @@ class PostgresConnection:
             fields = {name: text for name, code in _NOTICE.items() if (text := _field(notice, code))}
             if fields["sqlstate"] in _NOT_GRANTED and "where" not in fields and len(self.warnings) < MAX_WARNINGS:
                 self.warnings.append(fields)
+            stack = fields.get("where", "")
+            if fields["sqlstate"] == sandbox.REFUSAL and sandbox.is_raised_by("txstore_refuse", stack):
+                return self.sandbox.on_refusal(truncate_message(fields.get("message", "")), stack)
             self.sandbox.on_message(fields)
             return ""
         tree = (notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1")
@@ -369,6 +372,8 @@ def _field(result: Result, name: DiagnosticField) -> str:
 
 
 def missing_function(name: str) -> NotSupported:
+    if name == "pg_stat_get_activity":
+        return NotSupported(f"pg_stat_activity and the function {name}: the admin lists the connections")
     return NotSupported(
         f"the function {name}: remove it from this statement, or from the view, CHECK or default that calls it"
         " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/reference/sql.md"

@@ -327,10 +327,10 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         if is_temporary:
             database.connection.run(f"CALL txstore_create_temp_schema({quote_literal(database.context.temp_schema)})")
         _refuse_disabled_keys(database.entries, stmt.sql)
-        if database.context.temp_schema and _CURRENT_PATH.search(stmt.sql):
-            raise NotSupported("SET search_path FROM CURRENT in a session with temporary objects: write the path")
         grants.prepare(database, stmt.sql)
         enter(database, times)
+        if _CURRENT_PATH.search(stmt.sql):
+            _use_written_path(database)
         if creation.is_concurrent:
             check_concurrent_refresh(database, creation)
         stmt = stmt.edited(ddl_time_literals(database.connection, stmt.sql))
@@ -344,6 +344,18 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         error.info.statement = number
         raise
     return stmt
+
+
+def _use_written_path(database: EmbeddedDatabase) -> None:
+    """FROM CURRENT must store "$user", for which the context has the name of the role."""
+    context = database.context
+    if context.temp_schema:
+        raise NotSupported("SET search_path FROM CURRENT in a session with temporary objects: write the path")
+    ((path, role),) = database.connection.rows("SELECT pg_catalog.current_setting('search_path'), CURRENT_USER")
+    written = database_commands.schemas_in(path)
+    resolved = dict.fromkeys([role if name == "$user" else name for name in written])
+    if "$user" in written and tuple(resolved) == context.search_path:  # code may have another path than its session
+        database.connection.run(f"SET LOCAL search_path = {', '.join(map(quote, written))}")
 
 
 def _refuse_disabled_keys(entries: Catalog, ddl: str) -> None:
@@ -442,6 +454,10 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         name = name if len(tokenize(name)) > 1 else f"public.{name}"
         grant = f"GRANT INSERT ON {name} TO PUBLIC"  # its owner may have given that up
         names_objects = loader.named_in(database.entries, table_pass.source, stored)
+        path = [it for it in database.context.search_path if it == "public" or database.entries.schema(it)]
+        if names_objects and path != ["public"] and "default" in identifiers_of(self.request):
+            feature = "a new default beside other changes, for rows that have a regclass or the like"
+            raise NotSupported(f"{feature}: set the search path to public, or use separate statements")
         client = set_role_sql(database) if names_objects else enter_sql(database, self.request.times)
         added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
         filled = [row + added for row in stored]

@@ -400,10 +400,12 @@ class Evaluation:
     def _bodies_sql(self) -> str:
         """Shows a query the bodies of routines as they were written."""
         database = self._database
-        if not database.entries.has_code or self._plan.runs_code or not _BODY_COLUMNS.search(self._plan.sql):
+        if not database.entries.has_code or not any(map(_BODY_COLUMNS.search, self._texts())):
             return ""
         entries = {id: database.entry_of(id) for id, obj in database.objects().items() if obj.kind in ROUTINES}
         bodies = {id: body for id, entry in entries.items() if entry and (body := written_body(entry.script))}
+        if bodies and self._plan.runs_code:
+            raise NotSupported("prosrc or routine_definition in or beside code: use pg_get_functiondef")
         database.count_dead_entries(len(bodies))
         return "" if database.connection.database else f"CALL txstore_show_bodies({as_json(bodies)})"
 

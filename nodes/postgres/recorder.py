@@ -29,7 +29,6 @@ OWN_TIMES_SQL = "SELECT " + ", ".join(
 )
 
 _VERSION, _EVENT = "TX002", "TX004"  # see setup/40-routines.sql
-_REFUSAL = "TX005"  # see setup/10-base.sql
 _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
@@ -126,6 +125,11 @@ class Recorder(Sandbox):
             self._bytes += len(tree)
         return ""
 
+    def on_refusal(self, feature: str, stack: str) -> str:
+        """The run goes on, because it may only have lacked rows."""
+        self.refusal = self.refusal or feature
+        return ""
+
     def on_message(self, fields: dict[str, str]) -> None:
         stack = fields.get("where", "")
         if fields["sqlstate"] == _PROBE and is_raised_by("txstore_planner", stack):
@@ -134,8 +138,6 @@ class Recorder(Sandbox):
             self.table_lock = self.table_lock or msgspec.json.decode(fields["message"], type=TableLockRequest)
         elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
             self.inserted.add(fields["message"])
-        elif fields["sqlstate"] == _REFUSAL and is_raised_by("txstore_refuse", stack):
-            self.refusal = self.refusal or truncate_message(fields.get("message", ""))
         elif fields["sqlstate"] == _VERSION and self.versions is not None:
             self.versions.append((fields.get("more", ""), fields.get("message", "")))
             self._version_bytes += sum(map(len, self.versions[-1]))

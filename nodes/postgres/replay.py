@@ -22,6 +22,7 @@ from nodes.postgres.recorder import Recorder, functions_in, has_scan
 from nodes.postgres.sandbox import is_raised_by, relations_in, routines_in, user_frames, utility_of
 from nodes.sql.schema import ROUTINES
 from nodes.sql.text import identifiers_in
+from nodes.sql.tree import parse_datum
 from txstore.errors import NotSupported
 from txstore.protocol.database_commands import schemas_in
 from txstore.protocol.lexer import split_statements
@@ -33,8 +34,14 @@ _NO_SCHEMA_CHANGE = re.compile(
     r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
 )
 _EFFECTFUL = {"nextval", "setval", "pg_notify"}
-_NUMBERS_ROWS = re.compile(r"\badd\s+(?!\s|generated\b).*(serial\d?|\bidentity|\bnextval)\b", re.I | re.S)
-_REGCLASS = re.compile(r":consttype 2205 [^}]*\[ ((?:-?\d+ ){4})")
+_NUMBERS_ROWS = re.compile(
+    r"""\badd\s++(?!generated\b)(column\s++)?+(if\s+not\s+exists\s++)?+("[^"]*"|\w*+)  # the name of the column
+    .*\b((small|big)?serial\d?|as\s+identity|nextval)\b""",
+    re.I | re.S | re.X,
+)
+_REGCLASS = re.compile(r":consttype 2205 [^}]*(\[[^\]]*\])")
+# This is a LIMIT, an OFFSET or a window without ORDER BY, in a parsed statement.
+_CHOOSES_ANY_ROWS = re.compile(r" :sortClause <> :limitOffset (\{|<> :limitCount \{)| :orderClause <> ")
 _UNREPEATABLE = re.compile(r"random|uuidv|uuid_generate_v[14]|gen_salt|clock_timestamp|timeofday|array_s(ample|huffle)")
 
 
@@ -59,6 +66,7 @@ class _Record(msgspec.Struct, eq=False):
     contains_ddl: bool = False
     has_variables: bool = False
     has_nested_writes: bool = False
+    chooses_any_rows: bool = False  # the replay may have them in another order
     functions: set[str] = set()
     written: set[str] = set()  # the ids of all relations in its writes
     named: set[str] = set()  # the ids of the relations in its constants, such as sequences
@@ -138,6 +146,8 @@ class ReplayRecorder(Recorder):
             record.functions |= functions_in(tree)
         if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{record.executed}"'):
             record.has_variables = True
+        if _CHOOSES_ANY_ROWS.search(tree) and relations_in(tree):
+            record.chooses_any_rows = True
         return super().on_tree(title, tree, stack)
 
     def _on_plan(self, tree: str, stack: str) -> None:
@@ -146,7 +156,7 @@ class ReplayRecorder(Recorder):
             return  # the replay validates the new foreign key
         super()._on_plan(tree, stack)
         record.functions |= functions_in(tree)
-        record.named.update(map(_id_of, _REGCLASS.findall(tree)))
+        record.named.update(str(int.from_bytes(parse_datum(it), "little")) for it in _REGCLASS.findall(tree))
         if has_scan(tree):
             record.scanned |= dict.fromkeys(relations_in(tree), len(self._records))
         if "{MODIFYTABLE " in tree:
@@ -184,6 +194,7 @@ class ReplayRecorder(Recorder):
             calls.setdefault(each.whole, set()).update([names.get(id, "") for id in each.functions])
             each.whole.written |= each.written
             each.whole.named |= each.named
+            each.whole.chooses_any_rows |= each.chooses_any_rows
             if each not in kept and each.has_nested_writes:  # their plans stay cached, and may have run again
                 raise _refusal("an exception handler around a function or a trigger that writes", "split the work")
         effectful = [each for each in calls if each.is_ddl or each.written or calls[each] & _EFFECTFUL]
@@ -244,6 +255,8 @@ class ReplayRecorder(Recorder):
             is_random = any(map(_UNREPEATABLE.search, calls[each] | words if "alter" in words else calls[each]))
             if (is_read and (draws or is_random)) or (draws and asks_sequences):
                 raise _refusal("reading back random values or new ids", "read them in a later statement")
+            if is_read and each.chooses_any_rows and each.scanned:
+                raise _refusal("reading back rows that LIMIT or a window has chosen in any order", "add ORDER BY")
 
     def _context_of(self, record: _Record) -> StatementContext:
         context, role = self._database.context, self._database.roles.by_name.get(record.role)
@@ -252,11 +265,6 @@ class ReplayRecorder(Recorder):
         path = [record.role if it == "$user" else it for it in schemas_in(record.search_path) if it != "pg_temp"]
         is_definer = context.is_definer or role.id != context.role_id
         return replace(context, search_path=tuple(path), role_id=role.id, is_definer=is_definer)
-
-
-def _id_of(printed: str) -> str:
-    """A tree prints the bytes of a constant with or without signs."""
-    return str(int.from_bytes(bytes([int(byte) & 0xFF for byte in printed.split()]), "little"))
 
 
 def _refusal(what: str, advice: str) -> NotSupported:

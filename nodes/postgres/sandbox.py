@@ -14,6 +14,7 @@ import re
 
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
 PARSED, PLANNED = "parse tree:", "plan:"  # the titles of reports
+REFUSAL = "TX005"  # see setup/10-base.sql
 WATCH_SQL = "SET client_min_messages = log; SET debug_print_parse = on"
 
 _PLPGSQL_FRAME = re.compile(r"^PL/pgSQL function (?!txstore_\w+\()", re.M)
@@ -88,6 +89,10 @@ class Sandbox:
         if _KEYWORD.search(tree):
             return "a keyword such as CURRENT_TIMESTAMP in dynamic SQL: use a function such as now()"
         return self._on_query(tree, stack)
+
+    def on_refusal(self, feature: str, stack: str) -> str:
+        """Gets what a function of ours is about to refuse. If a handler caught that, wrong values could be stored."""
+        return feature if user_frames(stack) else ""
 
     def on_message(self, fields: dict[str, str]) -> None:
         """Gets every other message that is no error."""

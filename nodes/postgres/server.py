@@ -91,6 +91,9 @@ class PostgresServer:
             if READY_MESSAGE in printed:
                 return
             raise PostgresStartError(f"it does not start in {self._shared}, which is in TMPDIR:\n{printed.strip()}")
+        except subprocess.SubprocessError as error:  # Python does not tell which step of `_prepare_process` has failed
+            message = "its process cannot be confined: allow Landlock, seccomp, setrlimit and, for root, setuid"
+            raise PostgresStartError(message) from error
         finally:
             shutil.rmtree(self.socket_dir, ignore_errors=True)
 

@@ -21,6 +21,7 @@ from nodes.sql.schema import (
     SCHEMA,
     TABLE,
     TYPE,
+    VIEW,
     ColumnDef,
     RolesDef,
     TableDef,
@@ -193,8 +194,11 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
     """Returns the past entries with today's roles, owners and privileges. A dump shows the privileges of its snapshot
     instead, because the database for tools has no rows to protect."""
     found, current = {each.name: each for each in past}, {each.first_id or each.id: each for each in today}
-    for old in [] if is_for_tools else past:
-        if (privileges := _privileges_for_past(old, current.get(old.first_id or old.id))) != old.privileges:
+    pairs = [] if is_for_tools else [(old, current.get(old.first_id or old.id)) for old in past]
+    reshaped = {namespace_of(old.name) for old, new in pairs if new and _may_have_lost_column(old, new)}
+    for old, new in pairs:
+        privileges = privileges_for_past(old, new, namespace_of(old.name) in reshaped)
+        if privileges != old.privileges:
             found[old.name] = replace(old, privileges=privileges)
     for each in today:
         if each.name == ROLES_ENTRY or (each.kind == SCHEMA and each.local_name == PUBLIC_SCHEMA and not is_for_tools):
@@ -203,9 +207,13 @@ def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool
     return list(found.values())
 
 
-def _privileges_for_past(old: TableDef, new: TableDef | None) -> Privileges:
+def _may_have_lost_column(old: TableDef, new: TableDef) -> bool:
+    return old.kind == TABLE and (old.id != new.id or not set(old.visible).issubset(new.visible))
+
+
+def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped: bool = False) -> Privileges:
     """Nobody can revoke anything on a dropped object, so only its owner keeps it. A view or a function may have shown
-    more with its old definition, and a column's name may have meant another column."""
+    more with its old definition or the old columns of any table, and a column's name may have meant another column."""
     then = old.privileges
     if new is None:
         return _narrowed(old, ())
@@ -214,8 +222,8 @@ def _privileges_for_past(old: TableDef, new: TableDef | None) -> Privileges:
         return now
     if old.kind == TABLE:
         same = {old.columns[at].name for at in old.visible if old.id == new.id and old.columns[at] == new.columns[at]}
-        if now.acl and (old.id != new.id or not set(old.visible).issubset(new.visible)):
-            # It may have lost a column, which a later grant was not meant to show.
+        if now.acl and _may_have_lost_column(old, new):
+            # A later grant was not meant to show that column.
             readers = {
                 now.owner,
                 then.owner,
@@ -223,7 +231,9 @@ def _privileges_for_past(old: TableDef, new: TableDef | None) -> Privileges:
             }
             now = replace(now, acl=tuple([grant for grant in now.acl if grant.grantee in readers]))
         return replace(now, columns=tuple([each for each in now.columns if each[0] in same]))
-    if old.script == new.script or then == now:
+    reads_as_owner = old.kind == VIEW or "SECURITY DEFINER" in old.script
+    shows_the_same = old.script == new.script and not (reads_as_owner and are_tables_reshaped)
+    if shows_the_same or then == now:
         return now
     return _narrowed(old, now.acl or ())
 

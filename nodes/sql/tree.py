@@ -48,7 +48,7 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
             current, field = parents.pop()
         elif not field and type(current) is dict:
             if token[-1] == "]":
-                current["datum"] = _datum(token)
+                current["datum"] = parse_datum(token)
             else:
                 field = token.rpartition(".")[2].removeprefix(":")
             continue
@@ -61,7 +61,7 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
     return current[0]
 
 
-def _datum(token: str) -> bytes:
+def parse_datum(token: str) -> bytes:
     """Reads `[ 1 -2 3 ]` in pieces, because a plan has a call such as `repeat` as a constant, which may fill a row."""
     numbers = array("h")
     for piece in _BYTES.finditer(token, token.index("[") + 2):
@@ -77,7 +77,7 @@ def constants(tree: Node) -> list[Node]:
 def bind(nodes: list[Node], printed: Sequence[str]) -> None:
     """Gives constants other values, which is much faster than parsing their tree again."""
     for node, value in zip(nodes, printed, strict=True):
-        node["datum"] = _datum(value)
+        node["datum"] = parse_datum(value)
 
 
 def walk(tree: Any) -> Iterator[Node]:

@@ -141,14 +141,30 @@ def test_explain_does_not_count_the_rows_behind_a_barrier(admin, mallory):
             mallory.execute(f"EXPLAIN SELECT * FROM {view} WHERE body > 'm'")
 
 
-def test_a_later_grant_does_not_show_a_dropped_column_in_the_past(admin, mallory):
-    admin.execute("CREATE TABLE people AS SELECT 1 AS id, 'secret' AS private")
-    admin.execute("BEGIN READ ONLY; TABLE people")
-    (before,) = admin.execute("SHOW txstore.snapshot").fetchone()
-    admin.execute("COMMIT; ALTER TABLE people DROP private; GRANT SELECT ON people TO mallory")
+def test_a_later_grant_does_not_show_a_dropped_column_in_the_past(server, admin, mallory):
+    def snapshot() -> str:
+        admin.execute("BEGIN READ ONLY; TABLE people")
+        return admin.execute("SHOW txstore.snapshot; COMMIT").fetchone()[0]
+
+    admin.execute("""CREATE TABLE people AS SELECT 1 AS id, 'secret' AS private;
+        CREATE VIEW whole_people AS SELECT people::text FROM people""")
+    before = snapshot()
+    admin.execute("ALTER TABLE people DROP private; GRANT SELECT ON people, whole_people TO mallory")
     mallory.execute(f"SET txstore.as_of = '{before}'")
-    with pytest.raises(psycopg.errors.InsufficientPrivilege):
-        mallory.execute("TABLE people")
+    for relation in ("people", "whole_people"):
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            mallory.execute(f"TABLE {relation}")
+
+    user = admin.execute("SELECT 'mallory'::regrole::oid").fetchone()[0] - FIRST_USER
+    with server.cluster.client() as client:
+        changes = client.in_database("intrusion").on_behalf_of(user).changes
+        admin.execute("ALTER TABLE people ALTER id TYPE text")
+        assert changes("people", after=before).changes
+        admin.execute("REVOKE SELECT ON people FROM mallory")
+        admin.execute("ALTER TABLE people ALTER id TYPE text USING 'masked'")
+        admin.execute("GRANT SELECT ON people TO mallory")
+        with pytest.raises(BadRequest, match="permission denied"):
+            changes("people", after=before)
 
 
 def test_a_deadlock_shows_its_key_only_to_a_role_that_may_read_it(server, admin, mallory):
@@ -356,3 +372,19 @@ def test_a_new_default_has_the_search_path_also_beside_a_new_sequence(mallory):
     mallory.execute("SET search_path = mine; CREATE TABLE grown AS SELECT 1 AS n")
     mallory.execute("ALTER TABLE grown ADD id serial, ADD place text DEFAULT current_schema()")
     assert mallory.execute("TABLE grown").fetchall() == [(1, 1, "mine")]
+    mallory.execute("CREATE TABLE naming AS SELECT 'circle'::regtype AS type; CREATE SEQUENCE circle")
+    with pytest.raises(psycopg.NotSupportedError, match="set the search path to public"):
+        mallory.execute("ALTER TABLE naming ADD id serial, ADD place text DEFAULT current_schema()")
+
+
+def test_the_login_reads_no_constant_that_has_a_domain(mallory):
+    mallory.execute("""SET search_path = mine; CREATE TABLE listed (n int);
+        CREATE DOMAIN unprivileged int CHECK (NOT pg_has_role('pg_maintain', 'USAGE'));
+        CREATE TYPE boxed AS (n unprivileged)""")
+    for sql in (
+        "CREATE INDEX ON listed ((n + cardinality('{1}'::unprivileged[])))",
+        "ALTER TABLE listed ADD more int GENERATED ALWAYS AS (n + cardinality('{(1)}'::boxed[])) STORED",
+    ):
+        with pytest.raises(psycopg.NotSupportedError, match="a constant array or record"):
+            mallory.execute(sql)
+    mallory.execute("CREATE INDEX ON listed ((n + cardinality(ARRAY[1::unprivileged]))); INSERT INTO listed VALUES (1)")

@@ -85,6 +85,10 @@ def test_code_sees_the_names_ids_and_times_of_its_transaction(server, database):
         SELECT renew() -- fails
         CREATE UNIQUE INDEX ON tasks (id); SELECT renew()
         SELECT prosrc FROM pg_proc, audit WHERE proname = 'renew'
+        SELECT prosrc, named() FROM pg_proc WHERE proname = 'renew' -- refused
+        CREATE FUNCTION pathed() RETURNS int SET search_path FROM CURRENT RETURN 1
+        SELECT proconfig FROM pg_proc WHERE proname = 'pathed'
+        CREATE MATERIALIZED VIEW placed AS SELECT current_schema -- refused
         BEGIN; DECLARE c CURSOR FOR SELECT id FROM task AS t ORDER BY id FOR UPDATE
         UPDATE task SET n = 1 WHERE id = 2; FETCH ALL c; COMMIT
         BEGIN; DECLARE c CURSOR FOR SELECT id AS md5 FROM task ORDER BY md5 FOR UPDATE; SAVEPOINT s
@@ -143,10 +147,11 @@ def test_an_index_whose_keys_could_not_be_found_again_is_refused(server, databas
 
 def test_copy_fills_a_view_and_reports_its_first_fault(connection):
     connection.execute(f"""CREATE TABLE codes (n int, code varchar(2)); CREATE VIEW shown AS TABLE codes;
-        {function("fill() RETURNS trigger", "BEGIN INSERT INTO codes SELECT NEW.*; RETURN NEW; END")};
+        {function("fill() RETURNS trigger", "BEGIN INSERT INTO codes SELECT NEW.*; RETURN NULL; END")};
         CREATE TRIGGER fill INSTEAD OF INSERT ON shown FOR EACH ROW EXECUTE FUNCTION fill()""")
     with connection.cursor().copy("COPY shown FROM STDIN") as copy:
         copy.write("1\tab\n")
+    assert copy.cursor.rowcount == 1
     too_long = psycopg.errors.StringDataRightTruncation
     with pytest.raises(too_long), connection.cursor().copy("COPY codes FROM STDIN") as copy:
         copy.write("2\ttoo long\n3\n")

@@ -114,7 +114,7 @@ def test_a_constant_in_a_stored_definition_is_not_validated_again(databases):
     databases.run("CREATE DOMAIN future AS date NOT NULL CHECK ((VALUE > now()) IS TRUE)")
     databases.run("CREATE TABLE t (dates future[] DEFAULT '{2999-01-01}')")
     databases.run("CREATE TABLE u (id int, at date)")
-    databases.run("CREATE INDEX ON u (id) WHERE id > cardinality('{2999-01-01}'::future[])")
+    databases.run("ALTER TABLE u ADD CHECK (id >= cardinality('{2999-01-01}'::future[]))")
     databases.run("INSERT INTO u VALUES (1, '2001-01-01'), (2, NULL)")
     databases.run("INSERT INTO t DEFAULT VALUES")
     insert = "INSERT INTO t SELECT ARRAY[at] FROM u WHERE id = $1"

@@ -68,7 +68,7 @@ GRANT SELECT ON pg_catalog.txstore_databases TO PUBLIC;
 CREATE FUNCTION pg_catalog.txstore_session() RETURNS json STABLE LANGUAGE sql
     RETURN nullif(current_setting('txstore.session', true), '')::json;
 
--- Refuses something that PostgreSQL has. A handler may catch the error, but recorder.py still gets the report.
+-- Refuses something that PostgreSQL has. A handler may catch the error, but sandbox.py still gets the report.
 CREATE FUNCTION pg_catalog.txstore_refuse(feature text) RETURNS void STABLE LANGUAGE plpgsql AS $$ BEGIN
     RAISE LOG SQLSTATE 'TX005' USING MESSAGE = feature;
     RAISE feature_not_supported USING MESSAGE = feature;
@@ -341,20 +341,25 @@ CREATE PROCEDURE pg_catalog.txstore_try_foreign_keys(keys oid[]) LANGUAGE plpgsq
     END; END LOOP;
 END $$;
 
+-- Lets the comments and the dependencies of an object follow its new id. `class` is the catalog that has the object.
+CREATE PROCEDURE pg_catalog.txstore_move_references(class regclass, was oid, becomes oid) LANGUAGE plpgsql
+    SET search_path = pg_catalog, pg_temp AS $$
+DECLARE here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()); BEGIN
+    UPDATE pg_description SET objoid = becomes WHERE (classoid, objoid) = (class, was);
+    UPDATE pg_depend SET objid = becomes WHERE (classid, objid) = (class, was);
+    UPDATE pg_depend SET refobjid = becomes WHERE (refclassid, refobjid) = (class, was);
+    UPDATE pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, class, was);
+END $$;
+
 -- Gives a new type the object id `id`, and its array the next one. Nothing uses them yet.
 CREATE PROCEDURE pg_catalog.txstore_renumber(target regtype, id int8) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp AS $$
-DECLARE types oid := 'pg_type'::regclass;
-    here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database());
-    was oid; becomes oid; BEGIN
+DECLARE was oid; becomes oid; BEGIN
     FOR was, becomes IN VALUES (target::oid, id), ((SELECT typarray FROM pg_type WHERE oid = target), id + 1) LOOP
         UPDATE pg_type SET oid = becomes WHERE oid = was;
         UPDATE pg_enum SET enumtypid = becomes WHERE enumtypid = was;
         UPDATE pg_constraint SET contypid = becomes WHERE contypid = was;
-        UPDATE pg_description SET objoid = becomes WHERE (classoid, objoid) = (types, was);
-        UPDATE pg_depend SET objid = becomes WHERE (classid, objid) = (types, was);
-        UPDATE pg_depend SET refobjid = becomes WHERE (refclassid, refobjid) = (types, was);
-        UPDATE pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, types, was);
+        CALL txstore_move_references('pg_type', was, becomes);
     END LOOP;
     UPDATE pg_type SET typarray = id + 1 WHERE oid = id::oid;
     UPDATE pg_type SET typelem = id WHERE oid = (id + 1)::oid;
@@ -388,8 +393,7 @@ END $$;
 CREATE PROCEDURE pg_catalog.txstore_renumber_table(target regclass, becomes oid) SECURITY DEFINER LANGUAGE plpgsql
     SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan SET enable_seqscan = off
     SET debug_print_parse = off AS $$
-DECLARE relations oid := 'pg_class'::regclass; was oid := target; renumbered pg_class;
-    here oid := (SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()); BEGIN
+DECLARE was oid := target; renumbered pg_class; BEGIN
     WITH columns AS (UPDATE pg_attribute SET attrelid = becomes WHERE attrelid = was)
     UPDATE pg_class SET relname = 'txstore_renumbered', relnamespace = 'pg_catalog'::regnamespace, relkind = 'v', relam = 0,
         relfilenode = 0, relnatts = 0, relchecks = 0, reltype = 0, reltoastrelid = 0, relhasrules = false, relhasindex = false
@@ -401,10 +405,7 @@ DECLARE relations oid := 'pg_class'::regclass; was oid := target; renumbered pg_
     UPDATE pg_constraint SET conrelid = becomes, conbin = txstore_with_new_id(conbin, was, becomes) WHERE conrelid = was;
     UPDATE pg_index SET indrelid = becomes WHERE indrelid = was;
     UPDATE pg_rewrite SET ev_class = becomes WHERE ev_class = was;
-    UPDATE pg_description SET objoid = becomes WHERE (classoid, objoid) = (relations, was);
-    UPDATE pg_depend SET objid = becomes WHERE (classid, objid) = (relations, was);
-    UPDATE pg_depend SET refobjid = becomes WHERE (refclassid, refobjid) = (relations, was);
-    UPDATE pg_shdepend SET objid = becomes WHERE (dbid, classid, objid) = (here, relations, was);
+    CALL txstore_move_references('pg_class', was, becomes);
     DROP VIEW txstore_renumbered;
 END $$;
 
@@ -636,9 +637,24 @@ CREATE FUNCTION pg_catalog.txstore_enum(id regtype) RETURNS text STABLE LANGUAGE
             '' ORDER BY depth, place DESC))
     FROM labels AS added WHERE depth > 0 OR place <= 0); END $$;
 
+-- Returns whether a tree has a constant array or record with a domain in it. Reading its text runs the CHECK of that
+-- domain, before our statement can take the role of the owner.
+CREATE FUNCTION pg_catalog.txstore_has_domain_constant(tree text) RETURNS bool STABLE LANGUAGE plpgsql AS $$ BEGIN
+    IF tree !~ ':consttype \d{5}' THEN RETURN false; END IF;
+    RETURN EXISTS (WITH RECURSIVE parts (id) AS (
+            SELECT type[1]::oid FROM regexp_matches(tree, ':consttype (\d{5,}) [^}]*:constisnull false', 'g') AS type
+            UNION SELECT unnest(typelem || ARRAY(SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid))
+            FROM parts JOIN pg_type ON oid = id)
+        SELECT FROM parts JOIN pg_type ON oid = id WHERE typtype = 'd');
+END $$;
+
 -- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
 -- The CASE keeps the planner from calling a user's function.
 CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
+    IF txstore_has_domain_constant((SELECT indexprs FROM pg_index WHERE indexrelid = id)) THEN  -- a new one is refused
+        SELECT atttypid INTO type FROM pg_attribute WHERE (attrelid, attnum) = (id, n);
+        RETURN;
+    END IF;
     EXECUTE format('SELECT pg_typeof((SELECT CASE WHEN false THEN %s END FROM %s LIMIT 0))', pg_get_indexdef(id, n, false),
         (SELECT CASE WHEN relispopulated THEN oid::regclass::text  -- an unfilled materialized view cannot be read
             ELSE format('unnest(NULL::%s[]) AS %I', reltype::regtype, relname) END
@@ -684,6 +700,9 @@ IF kind = 'table' THEN RETURN (
             WHEN EXISTS (SELECT FROM pg_constraint WHERE conrelid = id AND NOT conenforced) THEN 'NOT ENFORCED'
             WHEN EXISTS (SELECT FROM pg_attrdef WHERE adrelid = id AND adbin::text ~ ':varattno -')
                 THEN 'the system column tableoid in a generated column'
+            WHEN txstore_has_domain_constant((SELECT concat(string_agg(adbin, '')) FROM pg_attrdef JOIN pg_attribute
+                    ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = id AND attgenerated <> ''))
+                THEN 'a constant array or record with a domain in a generated column: write ARRAY[…] or ROW(…)'
             WHEN EXISTS (SELECT FROM pg_constraint
                 WHERE conrelid = id AND conbin::text ~ ':varattno -[^}]*}(?! :resulttype 2205 )')
                 THEN 'the system column tableoid in a CHECK: drop that CHECK, or write tableoid::regclass'
@@ -710,6 +729,8 @@ ELSIF kind = 'index' THEN RETURN (
         'refused', CASE WHEN (indisunique OR indisexclusion) AND EXISTS (SELECT FROM pg_attribute JOIN pg_opclass AS o ON o.oid = indclass[attnum - 1]
                 WHERE attrelid = id AND opcintype = 'bpchar'::regtype AND pg_basetype(atttypid) <> opcintype)
                 THEN 'a unique index that compares text by an operator class of CHAR: index rtrim(column) instead'
+            WHEN txstore_has_domain_constant(concat(indexprs, indpred))
+                THEN 'a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)'
             ELSE '' END,
         'is_exclusion', indisexclusion,
         'is_unique', indisunique OR indisexclusion, 'is_primary', indisprimary, 'nulls_are_equal', indnullsnotdistinct,

@@ -19,8 +19,10 @@ CREATE PROCEDURE pg_catalog.txstore_fold_constants(ids oid[]) LANGUAGE plpgsql A
 DECLARE target regclass; items text; BEGIN
     FOR target, items IN SELECT indrelid, concat_ws(', ', pg_get_expr(indexprs, indrelid), pg_get_expr(indpred, indrelid))
             FROM pg_index WHERE indexrelid = ANY(ids) AND coalesce(indexprs, indpred) IS NOT NULL
+                AND NOT txstore_has_domain_constant(concat(indexprs, indpred))
         UNION ALL SELECT adrelid, pg_get_expr(adbin, adrelid) FROM pg_attrdef
             JOIN pg_attribute ON (attrelid, attnum) = (adrelid, adnum) WHERE adrelid = ANY(ids) AND attgenerated <> ''
+                AND NOT txstore_has_domain_constant(adbin)
     LOOP
         DISCARD PLANS;
         EXECUTE format('EXPLAIN SELECT %s FROM %s', items, target);

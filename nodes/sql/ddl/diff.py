@@ -25,6 +25,7 @@ Objects = dict[str, PgObject]  # by their ids in the embedded database
 _NAMES_OBJECTS = re.compile(rf"'::({schema.OBJECT_ID_TYPES}|regrole)\[\]")
 _CHECKS_SEQUENCE = re.compile(r" CHECK \((?:[^';]|'[^']*+')*\b(nextval|setval|pg_sequence_last_value)\(")
 _CALLS_INTERNAL = re.compile(r"\btxstore_\w+\(")
+_READS_SEARCH_PATH = re.compile(r'\bcurrent_schemas?"?\(|\bCURRENT_SCHEMA\b')
 _NEVER_COMPUTED_WITH = (schema.TABLE, schema.VIEW, schema.INDEX, schema.SEQUENCE, schema.FOREIGN_KEY, schema.TRIGGER)
 # With these, a function that claims to be IMMUTABLE depends on something that its body does not name.
 _READS_LABELS = {"enum_first", "enum_last", "enum_range"}
@@ -405,6 +406,8 @@ def _unsupported(each: PgObject | None) -> list[str]:
         features.append("a sequence function in a CHECK")
     if each.kind in (schema.TABLE, schema.DOMAIN, schema.INDEX) and any(map(_CALLS_INTERNAL.search, scripts)):
         features.append("a call of an internal function in a definition")
+    if _READS_SEARCH_PATH.search(each.query):  # PostgreSQL fills it with another search path than the store
+        features.append("current_schema in a materialized view: write the name of the schema")
     return features
 
 

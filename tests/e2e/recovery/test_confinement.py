@@ -133,3 +133,12 @@ def test_users_can_call_only_the_reviewed_routines(superuser):
         "current_schema", "current_schemas", "current_setting", "currval", "pg_show_all_settings", "txstore_record",
         "txstore_version", "txstore_write_out",
     }  # fmt: skip
+
+
+def test_each_role_gets_its_own_random_values(superuser):
+    def drawn_by(role: str) -> bytes:
+        with superuser.transaction(force_rollback=True):
+            superuser.execute(f"SET seed = 0; CALL txstore_set_random_key('key'); SET LOCAL ROLE {role}")
+            return superuser.execute("SELECT txstore_random_block()").fetchone()[0]
+
+    assert drawn_by("txstore") == drawn_by("txstore") != drawn_by("pg_monitor")

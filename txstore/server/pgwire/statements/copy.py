@@ -210,8 +210,14 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
         return await _insert_at_once(session, batches, head, table, targets)
     async for batch, where in batches:
         with session.user.holding(BATCH_BYTES + CELL_BYTES * len(targets) * len(batch)):
-            count += await _insert(transactions, insert, [_encoded(batch)], where)
+            inserted = await _insert(transactions, insert, [_encoded(batch)], where)
+        count += len(batch) if _counts_skipped_rows(targets) else inserted
     return count
+
+
+def _counts_skipped_rows(targets: list[CopyColumn]) -> bool:
+    """Unlike INSERT, COPY ignores what the trigger of a view returns."""
+    return bool(targets and targets[0].instead_trigger)
 
 
 async def _insert_at_once(
@@ -221,11 +227,13 @@ async def _insert_at_once(
     Batches that do not fit into memory wait in a temporary table, as one row each."""
     transactions, where = session.transactions, f"COPY {table}"
     waiting, total, staged = list[str](), 0, 0
+    received = 0
     with ExitStack() as reservations:
         fault = None
         try:
             async for batch, _ in batches:
                 waiting.append(_encoded(batch))
+                received += len(batch)
                 total += (size := size_of(batch))
                 reservations.enter_context(session.user.reserving(size))
                 if total > MAX_UNSTAGED_BYTES:
@@ -244,7 +252,7 @@ async def _insert_at_once(
         raise fault
     if staged:
         await transactions.run(_parse(f"DROP TABLE {_STAGED}"), [], is_autocommit=False)
-    return count
+    return received if _counts_skipped_rows(targets) else count
 
 
 async def _stage(transactions: TransactionManager, waiting: list[str], staged: int) -> int:
