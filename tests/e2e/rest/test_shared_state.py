@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from unittest import mock
 
 import httpx
 import pytest
@@ -18,6 +19,7 @@ from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from tests.support.webhook import webhook_server
 from txstore.server.config.data_dir import DataDir
+from txstore.server.state import remote
 
 TOKENS = "/api/v1/tokens"
 PASSWORD = "a-long-password"
@@ -238,6 +240,14 @@ def test_a_log_in_waits_for_a_thread_that_is_still_copying(first, second):
     first("from unittest import mock; busy = mock.Mock(**{'acquire.side_effect': [False, False, True]})")
     first("with mock.patch.object(follower, '_lock', busy): follower.catch_up()")
     assert first("User.objects.filter(username='judy').exists()") is True
+
+
+def test_a_write_of_more_rows_gets_more_time():
+    with mock.patch.object(remote.store, "cluster") as cluster:
+        for count in (1, 5_000):
+            remote.write({}, {}, {"tokens": {str(key): "row" for key in range(count)}})
+    small, large = [call.args[0].timeout_ms for call in cluster().submit.call_args_list]
+    assert large > small + 20_000
 
 
 @pytest.mark.long

@@ -14,13 +14,14 @@ import msgspec
 
 from txstore.errors import HAPPENED, UNDEFINED_TABLE, ConstraintViolation, ExpectationFailed, StoreError
 from txstore.protocol.database_commands import set_locale_sql
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import MAX_TIMEOUT_MS, Request, Statement
 from txstore.protocol.roles import STATE_TABLE
 from txstore.server import store
 from txstore.server.state.tables import Changes, Rows
 
 TABLE = STATE_TABLE
 QUICK_TIMEOUT_S, TIMEOUT_S, CREATE_TIMEOUT_S = 1.0, 5.0, 30.0
+ROW_TIMEOUT_S = 0.005  # a write gets this much more for each row
 PAGE_ROWS = 2_000
 NOT_EMPTY = "55000"
 
@@ -109,8 +110,10 @@ def write(before: Head, after: Head, changes: dict[str, Changes]) -> bool:
         statements = [Statement(_INSERT_HEAD, [encode(after)])]
     if added := [(name, key, text) for name, rows in changes.items() for key, text in rows.items() if text]:
         statements.append(Statement(_INSERT, [list(column) for column in zip(*added, strict=True)]))
+    row_count = sum(map(len, changes.values()))
+    timeout_s = (TIMEOUT_S if before else CREATE_TIMEOUT_S) + ROW_TIMEOUT_S * row_count
     try:
-        store.cluster().submit(Request(statements, round((TIMEOUT_S if before else CREATE_TIMEOUT_S) * 1000)))
+        store.cluster().submit(Request(statements, min(round(timeout_s * 1000), MAX_TIMEOUT_MS)))
     except (ExpectationFailed, ConstraintViolation):
         return False
     except StoreError as error:
