@@ -232,6 +232,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
+        elif any(obj.kind == DOMAIN for obj in objects.values()):
+            supported = [id for id, obj in before.items() if not obj.unsupported]
+            _refuse_domain_constants(database, [*supported, *(objects.keys() - existing.keys())])
         with reading_printed_texts():
             after = describe_after(database, objects, before)
         old_names = {each.name for each in before.values()}
@@ -264,6 +267,13 @@ def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
 
 def _creation_in(sql: str) -> Creation:
     return read_creation(text.read(sql, text.NUMBERED))
+
+
+def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None:
+    """The refusal in an index's description comes too late for its keys, because describing them reads their text."""
+    query = f"SELECT 1 FROM pg_index WHERE indexrelid = ANY('{{{','.join(ids)}}}')"
+    if database.connection.rows(f"{query} AND txstore_has_domain_constant(indexprs)"):
+        raise NotSupported("a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)")
 
 
 def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:

@@ -651,10 +651,6 @@ END $$;
 -- Returns the type of an index's key number `n`. The index's own column may have another one, such as that of a hash.
 -- The CASE keeps the planner from calling a user's function.
 CREATE FUNCTION pg_catalog.txstore_key_type(id oid, n int, OUT type oid) STABLE LANGUAGE plpgsql AS $$ BEGIN
-    IF txstore_has_domain_constant((SELECT indexprs FROM pg_index WHERE indexrelid = id)) THEN  -- a new one is refused
-        SELECT atttypid INTO type FROM pg_attribute WHERE (attrelid, attnum) = (id, n);
-        RETURN;
-    END IF;
     EXECUTE format('SELECT pg_typeof((SELECT CASE WHEN false THEN %s END FROM %s LIMIT 0))', pg_get_indexdef(id, n, false),
         (SELECT CASE WHEN relispopulated THEN oid::regclass::text  -- an unfilled materialized view cannot be read
             ELSE format('unnest(NULL::%s[]) AS %I', reltype::regtype, relname) END
