@@ -74,6 +74,8 @@ def test_the_openapi_examples_work_in_order(web: WebServer, apis: dict[str, ApiC
             continue  # test_databases.py runs this example with a registered database
         if "as_of" in body:  # five seconds ago there was nothing yet
             body = {**body, "as_of": responses[-1].body["session_token"]}
+        if "max_staleness_ms" in body:  # without a token, it may rightly read the table before its first rows
+            body = {**body, "session_token": responses[-1].body["session_token"]}
         responses.append(apis["admin"].request("POST", PATH, json.dumps(body).encode()))
     assert [response.status for response in responses] == [200] * 6 + [201], responses
     assert responses[2].body["results"][1] == {"columns": ["balance"], "rows": [[110]], "row_count": 1}
