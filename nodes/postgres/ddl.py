@@ -363,8 +363,8 @@ def _use_written_path(database: EmbeddedDatabase) -> None:
         raise NotSupported("SET search_path FROM CURRENT in a session with temporary objects: write the path")
     ((path, role),) = database.connection.rows("SELECT pg_catalog.current_setting('search_path'), CURRENT_USER")
     written = database_commands.schemas_in(path)
-    resolved = dict.fromkeys([role if name == "$user" else name for name in written])
-    if "$user" in written and tuple(resolved) == context.search_path:  # code may have another path than its session
+    resolved = database_commands.resolve_search_path(path, role)
+    if "$user" in written and resolved == context.search_path:  # code may have another path than its session
         database.connection.run(f"SET LOCAL search_path = {', '.join(map(quote, written))}")
 
 

@@ -24,7 +24,7 @@ from nodes.sql.schema import ROUTINES
 from nodes.sql.text import identifiers_in
 from nodes.sql.tree import parse_datum
 from txstore.errors import NotSupported
-from txstore.protocol.database_commands import schemas_in
+from txstore.protocol.database_commands import resolve_search_path
 from txstore.protocol.lexer import split_statements
 from txstore.protocol.requests import StatementContext
 
@@ -262,7 +262,7 @@ class ReplayRecorder(Recorder):
         context, role = self._database.context, self._database.roles.by_name.get(record.role)
         if role is None:
             raise _refusal(f"the role {record.role}, which is internal or was just renamed,", "try again")
-        path = [record.role if it == "$user" else it for it in schemas_in(record.search_path) if it != "pg_temp"]
+        path = [schema for schema in resolve_search_path(record.search_path, record.role) if schema != "pg_temp"]
         is_definer = context.is_definer or role.id != context.role_id
         return replace(context, search_path=tuple(path), role_id=role.id, is_definer=is_definer)
 

@@ -64,6 +64,11 @@ def schemas_in(search_path: str) -> list[str]:
     return [lexer.name(each) for each in _PATH_ITEM.findall(search_path) if each != '""']
 
 
+def resolve_search_path(search_path: str, role: str) -> tuple[str, ...]:
+    """Returns each schema of the path once, with the role's name in place of "$user"."""
+    return tuple(dict.fromkeys([role if name == "$user" else name for name in schemas_in(search_path)]))
+
+
 class _Parser:
     def __init__(self, sql: str) -> None:
         self._sql = sql

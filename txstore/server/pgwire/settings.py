@@ -10,7 +10,7 @@ from functools import lru_cache
 from txstore.client import arguments
 from txstore.errors import NotSupported, TooLarge
 from txstore.protocol import temporary, zones
-from txstore.protocol.database_commands import schemas_in
+from txstore.protocol.database_commands import resolve_search_path, schemas_in
 from txstore.protocol.requests import (
     MAX_STALENESS_MS,
     MAX_TIMEOUT_MS,
@@ -130,9 +130,7 @@ def _search_path(text: str) -> str:
     return text
 
 
-@lru_cache(maxsize=1_000)
-def _schemas(search_path: str, user: str) -> tuple[str, ...]:
-    return tuple(dict.fromkeys([user if each == "$user" else each for each in schemas_in(search_path)]))
+_schemas = lru_cache(maxsize=1_000)(resolve_search_path)
 
 
 _FIXED = {
