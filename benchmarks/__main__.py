@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from benchmarks import (
+    against,
     atomic,
     contended,
     drivers,
@@ -116,6 +117,10 @@ class BenchmarkRun:
         self.running: dict[str, dict[str, Any]] = {}
 
     def run_rounds(self) -> None:
+        if self.options.against:
+            rounds = against.compare(self.directory, self.options)
+            self.metrics = [{"subject": f"against {self.options.against}"} | figures for figures in rounds]
+            return
         if "shop" in self.options.only:
             print(shop.tables(self._read_metrics(1, "shop")), flush=True)
         only = [name for name in self.options.only if name != "shop"]
@@ -226,6 +231,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--rows", type=int, default=ROWS)
     parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES)
+    parser.add_argument("--against", metavar="COMMIT", help="compare only the shop and pgbench, with this commit")
     parser.add_argument("--clients", type=int, nargs="+", help="numbers of clients, instead of each subject's defaults")
     parser.add_argument("--idle-seconds", type=float, default=60.0, help="idle time before memory is measured")
     parser.add_argument("--cpu-seconds", type=float, default=30.0, help="duration of the idle CPU measurement")

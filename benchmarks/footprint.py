@@ -26,20 +26,23 @@ from txstore.server.config.data_dir import DataDir
 from txstore.server.launcher.up import is_free, not_ready_reason
 
 BALANCE = 1_000
-TIMEOUT_S = 60.0
+TIMEOUT_S = 300.0  # a first start installs PostgreSQL
 CANARY_S = 10.0  # beat needs this long to see that the canary is off and to finish its last run
 
 
 class LauncherProcess:
-    """Runs `up` with `directory` as its data directory."""
+    """Runs the `up` of a checkout, with `directory` as its data directory."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, checkout: Path = ROOT) -> None:
+        self._checkout = checkout
         self.data_dir = DataDir(directory)
-        first, self.web_port = _free_port_range(NODES), free_ports(1)[0]
+        first = _free_port_range(NODES + 2)
+        self.web_port = first + NODES
+        self.sql_port = first + NODES + 1
         self.environment = {
             **os.environ, "TXSTORE_HOME": str(directory), "TXSTORE_WEB_PORT": str(self.web_port),
             "TXSTORE_NODE_PORT": str(first), "TXSTORE_NODES": str(NODES), "TXSTORE_SHARDS": str(SHARDS),
-            "TXSTORE_REPLICAS": "3", "TXSTORE_COMPILE": "0",
+            "TXSTORE_REPLICAS": "3", "TXSTORE_COMPILE": "0", "TXSTORE_SQL_PORT": str(self.sql_port),
         }  # fmt: skip
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -47,7 +50,7 @@ class LauncherProcess:
         """Returns the seconds until `/readyz` answers 200."""
         started = time.monotonic()
         self._process = subprocess.Popen(
-            command, cwd=ROOT, env=self.environment, stdout=subprocess.DEVNULL, start_new_session=True
+            command, cwd=self._checkout, env=self.environment, stdout=subprocess.DEVNULL, start_new_session=True
         )
         while not_ready_reason(self.web_port, timeout_s=2.0):
             if self._process.poll() is not None or time.monotonic() - started > TIMEOUT_S:
@@ -71,7 +74,7 @@ class LauncherProcess:
         """Disables the canary. All other checks keep running."""
         off = "from django_celery_beat.models import PeriodicTask as T; t = T.objects.get(name='Check: canary');"
         command = [sys.executable, "manage.py", "shell", "--no-imports", "-c", f"{off} t.enabled = False; t.save()"]
-        subprocess.run(command, cwd=ROOT, env=self.environment, check=True)
+        subprocess.run(command, cwd=self._checkout, env=self.environment, check=True)
 
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:

@@ -14,7 +14,7 @@ from statistics import geometric_mean
 from typing import Any
 
 from benchmarks.drivers import side_by_side
-from benchmarks.shop import pgbench
+from benchmarks.shop import pgbench, role
 
 CLIENTS, WINDOWS = 8, 3
 RATES = {
@@ -28,16 +28,22 @@ STEPS = {"bulk_create": "shop: `bulk_create`", "report": "shop: a repeated repor
 
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
-    """Returns the pairs in `seconds`, `latency_ms`, `per_second` and `failed`, and each ratio under its own name."""
-    windows = max(1, min(WINDOWS, options.pairs))
     with side_by_side(directory, standbys=2) as dsns:
-        sizes = map(str, (options.rows // 5, windows, options.window))
-        found = json.loads(subprocess.check_output([sys.executable, "-m", "benchmarks.shop", *dsns, *sizes]))
-        found["seconds"]["pgbench_init"] = [round(pgbench.initialize(each), 3) for each in dsns]
-        for name in pgbench.WORKLOADS:
-            found["per_second"][name], found["failed"][name] = pgbench.compare(
-                dsns, name, CLIENTS, windows, options.window
-            )
+        return compare(dsns, options)
+
+
+def compare(dsns: list[str], options: argparse.Namespace) -> dict[str, Any]:
+    """Takes the owners' connection strings of two empty databases. Returns the pairs in `seconds`, `latency_ms`,
+    `per_second` and `failed`, and each ratio under its own name."""
+    windows = max(1, min(WINDOWS, options.pairs))
+    sizes = map(str, (options.rows // 5, windows, options.window))
+    found = json.loads(subprocess.check_output([sys.executable, "-m", "benchmarks.shop", *dsns, *sizes]))
+    found["seconds"]["pgbench_init"] = [round(pgbench.initialize(dsn), 3) for dsn in dsns]
+    granted = [role.grant_all_tables(dsn) for dsn in dsns]
+    for name in pgbench.WORKLOADS:
+        rates, failed = pgbench.compare(granted, name, CLIENTS, windows, options.window)
+        found["per_second"][name] = rates
+        found["failed"][name] = failed
     pairs = found["seconds"] | found["per_second"] | {"latency": _mean_latency_ms(found)}
     ratios = {name: round(ours / theirs, 3) for name, (ours, theirs) in pairs.items()}
     return found | ratios | {"tpcb_failed": sum(found["failed"][name][0] for name in ("tpcb_simple", "tpcb_prepared"))}
@@ -47,9 +53,9 @@ def _mean_latency_ms(found: dict[str, Any]) -> list[float]:
     return [geometric_mean(side) for side in zip(*found["latency_ms"].values(), strict=True)]
 
 
-def tables(found: dict[str, Any]) -> str:
+def tables(found: dict[str, Any], peer: str = "PostgreSQL") -> str:
     """Formats the result of `measure` as Markdown: first each operation, and then the summary for the README."""
-    head = ["", "| | txstore | PostgreSQL | ratio |", "|---|---|---|---|"]
+    head = ["", f"| | txstore | {peer} | ratio |", "|---|---|---|---|"]
     lines = [*head, *(_duration(name, pair, "ms") for name, pair in found["latency_ms"].items()), *head]
     lines.append(_duration("shop: eight operations, geometric mean", _mean_latency_ms(found), "ms"))
     for name, title in RATES.items():

@@ -15,6 +15,8 @@ from django.conf import settings
 from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 
+from benchmarks.shop import role
+
 ENGINE = "django.db.backends.postgresql"
 SIDES = ("default", "postgres")
 REPORTS = 15
@@ -44,6 +46,13 @@ def on_both(operation: Callable[..., Any], *arguments: Any) -> list[float]:
     return seconds
 
 
+def log_in_as_application(dsns: list[str]) -> None:
+    connections.close_all()
+    for db, dsn in zip(SIDES, dsns, strict=True):
+        role.grant_all_tables(dsn)
+        connections[db].settings_dict.update({key.upper(): value for key, value in role.CREDENTIALS.items()})
+
+
 def main() -> None:
     configure(sys.argv[1:3])
     from benchmarks.shop import clients, operations
@@ -51,6 +60,7 @@ def main() -> None:
     on_both(operations.create_tables)
     seconds = {"bulk_create": on_both(operations.bulk_create, int(sys.argv[3]))}
     connections["postgres"].cursor().execute("ANALYZE")
+    log_in_as_application(sys.argv[1:3])
     reports = []
     for _ in range(REPORTS):
         on_both(operations.raise_a_price)
