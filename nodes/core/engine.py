@@ -261,6 +261,16 @@ class Evaluator(Protocol):
     def is_small(self, table: int) -> bool:
         """Returns whether the table has so few rows that a scan costs less than asking a worker."""
 
+    def read_timestamp(self, table: int, ts: int) -> int:
+        """Returns the timestamp of the newest versions of the table that a snapshot sees. Spills make that earlier."""
+
+    def last_change(self, table: int) -> int:
+        """Returns the largest timestamp at which a kept version began or ended. In an index, only the ends count."""
+
+    def has_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool | None:
+        """Returns whether the current versions with this key prefix differ from those of the `read_timestamp` `ts`, or
+        None if they are too many to look at."""
+
     def table_named(self, name: str) -> TableDef | None: ...
 
     def tables_at(self, ts: int) -> list[TableDef]:

@@ -49,6 +49,7 @@ from txstore.errors import (
     Conflict,
     NotFound,
     NotSupported,
+    SnapshotTooOld,
     StoreError,
     TooManyRequests,
     TransactionAborted,
@@ -64,6 +65,7 @@ from txstore.protocol.requests import (
     ACTIVE,
     COMMITTED,
     UNDECIDED,
+    Isolation,
     NamedLockWait,
     OpenTxnInfo,
     Reply,
@@ -105,6 +107,7 @@ class InteractiveTxn:
         self._is_failed = self._is_numbered = False
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
+        self._repeatable_ts = 0  # the first statement under REPEATABLE READ chooses it
         self._task: Task | None = None
         self._ddl: TransactionalDdl | None = None
         self._last_response: CallResult | None = None
@@ -116,8 +119,8 @@ class InteractiveTxn:
 
     @property
     def snapshot_ts(self) -> int:
-        """Returns the timestamp of the READ COMMITTED statement that is running, or 0."""
-        return 0 if self._access.snapshot is None else self._access.snapshot.ts
+        """Returns the timestamp of the snapshot that it still needs, or 0."""
+        return self._repeatable_ts or self._access.snapshot_ts
 
     # -- calls of the client
 
@@ -202,6 +205,22 @@ class InteractiveTxn:
     async def _run(self, statements: list[Statement], deadline: int) -> Results:
         gateway = self._registry.gateway
         bounds = await gateway.statements.plan(statements, self._now_us, self.user, deadline, 0, self._access.catalog)
+        if statements[0].isolation is not Isolation.REPEATABLE_READ:
+            return await self._run_planned(statements, bounds, deadline)
+        if not self._repeatable_ts:
+            await gateway.attempts.fetch_timestamp(deadline)
+            self._repeatable_ts = gateway.attempts.newest_ts
+        self._access.repeatable_ts = self._repeatable_ts
+        try:
+            return await self._run_planned(statements, bounds, deadline)
+        except SnapshotTooOld as error:
+            hint = "The statement has changed nothing. Run its transaction again."
+            message = "could not serialize access, because the transaction's snapshot is too old"
+            raise Conflict(message, detail={"more": str(error), "hint": hint}) from None
+        finally:
+            self._access.repeatable_ts = 0
+
+    async def _run_planned(self, statements: list[Statement], bounds: list[BoundStatement], deadline: int) -> Results:
         if bounds[0].kind != DDL:
             return await self._execution(deadline).run_with_locks(
                 statements, self._now_us, self._on_planned, bounds, partial(replay, self._begin_ddl)
@@ -224,7 +243,6 @@ class InteractiveTxn:
     def _on_executed(self, begun_us: int, results: Results | StoreError) -> None:
         """After a failure, only a rollback can follow, so the statements have changed nothing."""
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
-        self._access.snapshot = None
         statistics = self._registry.gateway.statistics
         bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6
         if isinstance(results, StoreError) and NEEDS_LOCK in results.info.detail and not self.is_done:

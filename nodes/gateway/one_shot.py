@@ -41,6 +41,7 @@ from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.idempotency import IdempotencyKey, idempotency_key_of
 from nodes.gateway.dispatch.reads import LATEST
+from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.effects import add_sequence_effects, extended
 from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
@@ -82,6 +83,7 @@ from txstore.protocol.requests import (
     RETRY_NOW,
     SPOOLED,
     UNDECIDED,
+    Isolation,
     PageRequest,
     Reply,
     Request,
@@ -131,7 +133,9 @@ class OneShotRequest:
 
     @property
     def snapshot_ts(self) -> int:
-        """Returns the timestamp that the request reads at, or 0 if it is unknown so far or the request takes locks."""
+        """Returns the timestamp that the request reads at, or 0 if it is unknown so far or all its reads lock."""
+        if self.locking is not None:
+            return self.locking.snapshot_ts
         if self._as_of is not None:
             return self._as_of.ts
         return 0 if self.snapshot is None else self.snapshot.ts
@@ -339,7 +343,7 @@ class OneShotRequest:
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
         self._round = None
-        needs_steps = self._empties_table_on_commit()
+        needs_steps = self._empties_table_on_commit() or self._must_search_snapshot()
         if not needs_steps and not self.request.conditions and all(bound.is_direct for bound in self.bounds):
             return await self._attempt(parts_of(self.bounds), None)
         if not needs_steps and (outcome := await self._try_single_round()) is not None:
@@ -348,6 +352,10 @@ class OneShotRequest:
         if isinstance(outcome, Committed) and self._ddl is not None:
             await wait_for_catalog(self._gateway, self._deadline)
         return outcome
+
+    def _must_search_snapshot(self) -> bool:
+        is_serializable = self.request.statements[0].isolation is Isolation.SERIALIZABLE
+        return not is_serializable and any(map(isolation.locks_pushed_range, self.bounds))
 
     def _empties_table_on_commit(self) -> bool:
         if not self.request.statements[0].context.temp_schema:

@@ -114,7 +114,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
     user: int = 0
     scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
     spool: SpoolCursor | None = None  # where the rest of a large result may go
-    lists_touched: bool = False  # asks for `GatherResult.touched`
+    marked_tables: list[int] = []  # asks for their `GatherResult.touched`
     layer: CatalogLayer = NO_LAYER
     earlier_effects: list[Effect] = []
     explain_format: str = "text"
@@ -242,7 +242,7 @@ class Evaluation:
     def _execute(self, before: list[Result]) -> GatherResult:
         work = self._work
         free = self._unlocked()
-        tracked = self._tracked_tables() if work.lists_touched else []
+        tracked = work.marked_tables
         filled = self._select_all(tracked, "")
         options = "COSTS OFF" if work.explain_format == "text" else "FORMAT JSON"
         sql = f"EXPLAIN (ANALYZE, BUFFERS OFF, {options}) {self._plan.sql}" if work.explains else self._plan.sql
@@ -273,19 +273,14 @@ class Evaluation:
         script += [loader.select_all_sql(self._plan.tables[at].table, []) + where for at in tables]
         return self._database.connection.run("; ".join([*script, enter_sql(self._database, self._plan.times)]))
 
-    def _tracked_tables(self) -> list[int]:
-        """Equal rows without a key cannot be told apart, and ON CONFLICT DO NOTHING leaves no mark on its row."""
-        plan = self._plan
-        untracked = plan.written if plan.resolves_conflicts else []
-        return [at for at in plan.scanned_tables if at not in untracked and not plan.tables[at].table.has_hidden_key]
-
     def _touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
         found = {}
         for at, before, after in zip(tables, filled, self._select_all(tables, _UNTOUCHED), strict=True):
             table = self._plan.tables[at].table
-            keys = {
-                rows.key_of(table, each.row) for each in loader.parse_rows(before, table, [], loader.ctids_in(after))
-            }
+            marked = loader.parse_rows(before, table, [], loader.ctids_in(after))
+            if table.has_hidden_key:
+                loader.restore_hidden_keys(table, marked, self._rows[at])
+            keys = {rows.key_of(table, each.row) for each in marked}
             touched = [row for row in self._rows[at] if rows.key_of(table, row) in keys]
             if len(touched) == len(keys):  # a key that PostgreSQL spells differently must not spare its row the lock
                 found[at] = rows.pack(touched)

@@ -10,7 +10,7 @@ import heapq
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
-from nodes.sql.databases import all_databases, database_def, find_database, require_database
+from nodes.sql.databases import all_databases, database_def, find_database, require_database, session_defaults
 from nodes.sql.schema import ColumnDef, TableDef
 from nodes.sql.values.types import to_client
 from nodes.sql.versions import schema_object
@@ -39,12 +39,14 @@ def answer(catalog: Catalog, request: CatalogRequest) -> TablesResponse | Defini
     if isinstance(request, DefinitionsRequest):
         return DefinitionsResponse(request.request_id, definitions(catalog, request.after))
     found = [find_database(catalog.table, request.name)] if request.name else [*all_databases(catalog.objects)]
-    return DatabasesResponse(request.request_id, [_database(each) for each in found if each is not None])
+    return DatabasesResponse(request.request_id, [_database(catalog, each) for each in found if each is not None])
 
 
-def _database(entry: TableDef) -> DatabaseInfo:
+def _database(catalog: Catalog, entry: TableDef) -> DatabaseInfo:
     detail = database_def(entry)
-    return DatabaseInfo(entry.short_name, detail.namespace, detail.allows_connections, dict(detail.settings))
+    return DatabaseInfo(
+        entry.short_name, detail.namespace, detail.allows_connections, session_defaults(catalog.table, entry)
+    )
 
 
 def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:

@@ -10,7 +10,7 @@ from nodes.sql.schema import BIGINT, DATABASE, ColumnDef, DatabaseDef, Locale, T
 from txstore.errors import BadRequest
 from txstore.protocol.database_commands import schemas_in, set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
-from txstore.protocol.requests import DEFAULT_DATABASE
+from txstore.protocol.requests import DEFAULT_DATABASE, Isolation
 
 DEFAULT_LOCALE = Locale("builtin", "C", "C.UTF-8", "C.UTF-8")
 _EMPTY = TableDef(0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=DATABASE)
@@ -37,6 +37,8 @@ def _statements(name: str, detail: DatabaseDef) -> list[str]:
     if name == DEFAULT_DATABASE:  # the second one fails if a starting server has changed the locale in between
         found[:0] = [set_locale_sql(detail.locale == DEFAULT_LOCALE)] * 2
     found.append(f"ALTER {target} IS_TEMPLATE {detail.is_template} ALLOW_CONNECTIONS {detail.allows_connections}")
+    if detail.reads_committed:
+        found[-1] += " READ_COMMITTED true"
     for setting, text in detail.settings:
         values = (schemas_in(text) or [""]) if setting == "search_path" else [text]
         found.append(f"ALTER {target} SET {quote(setting)} TO {', '.join(map(literal, values))}")
@@ -69,6 +71,13 @@ def require_database(lookup: Callable[[str], TableDef | None], name: str, namesp
         hint = {"hint": "It was dropped or renamed after this session began. Connect again."} if namespace else {}
         raise BadRequest(f'database "{name[:80]}" does not exist', sqlstate="3D000", detail=hint)
     return found
+
+
+def session_defaults(lookup: Callable[[str], TableDef | None], entry: TableDef) -> dict[str, str]:
+    """The built-in databases are as old as their cluster, so they share the default isolation level of one."""
+    origin = require_database(lookup, DEFAULT_DATABASE) if entry.short_name in BUILT_IN else entry
+    level = Isolation.READ_COMMITTED if database_def(origin).reads_committed else Isolation.SERIALIZABLE
+    return {"default_transaction_isolation": level.value, **dict(database_def(entry).settings)}
 
 
 def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:

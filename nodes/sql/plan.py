@@ -145,6 +145,7 @@ class Scan(msgspec.Struct, array_like=True):
     row_mode: str = ""  # see `ReadContext`
     first_count: int = 1
     planning: int = 0  # the number of its plan within a run of code, if a probe has counted these
+    has_row_mark: bool = False  # FOR UPDATE or FOR SHARE locks its rows
 
 
 class TopN(msgspec.Struct, array_like=True):
@@ -396,7 +397,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
     explain_format: str = "text"
-    drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see DRAWN in effects.py
+    drawn: dict[int, tuple[int, bool, int]] | None = None  # known after PostgreSQL has run it; see DRAWN in effects.py
     effects: list[Effect] = []  # known before its rows are written
 
     @property

@@ -61,7 +61,7 @@ def has_long_values(statement: Statement) -> bool:
 
 def _split(statement: Statement) -> SplitText | None:
     """Returns None unless it has literals, and comes from the SQL server, whose clients put values into the text."""
-    if not (statement.as_text or statement.is_described) or statement.in_pages or statement.page is not None:
+    if not (statement.as_text or statement.is_described) or statement.page is not None:
         return None
     if "\0" in statement.sql or isinstance(statement.params, dict):
         return None
@@ -73,7 +73,7 @@ def _split(statement: Statement) -> SplitText | None:
 
 def _template_key(statement: Statement, split: SplitText, literals: int) -> PlanKey:
     """No statement's own key has a negative style."""
-    return split.masked(literals), -1 - len(statement.params), False, statement.times, statement.context
+    return split.masked(literals), -1 - len(statement.params), statement.in_pages, statement.times, statement.context
 
 
 class _Shape:

@@ -197,6 +197,7 @@ class DatabaseDef(msgspec.Struct, array_like=True, frozen=True, tag="database"):
     settings: tuple[tuple[str, str], ...] = ()
     comment: str = ""
     renames: int = 0
+    reads_committed: bool = False  # READ COMMITTED is the default of its SQL sessions, as in all databases since 0.5.0
 
 
 class MaterializedViewDef(msgspec.Struct, array_like=True, frozen=True, tag="materialized view"):
@@ -406,6 +407,10 @@ class Lock(msgspec.Struct, array_like=True, frozen=True, gc=False):
     key: bytes
     mode: str  # IS IX S SIX X, or for a full key also KS NX
 
+    @property
+    def is_intention(self) -> bool:
+        return self.mode in ("IS", "IX")
+
 
 WAIT, NOWAIT, SKIP_LOCKED = range(3)
 
@@ -482,6 +487,11 @@ class Fragment(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()  # the plan is stale if an entry has one of these names
     needs_rows: bool = False  # on an empty table it does nothing and returns nothing, so a shard may skip it
     revocation: Revocation | None = None
+    unchanged_since: int = 0  # it fails if a commit after this snapshot has changed a row that it locks
+
+    @property
+    def is_insert(self) -> bool:
+        return self.writes and self.point and self.condition[0] == self.condition[1]
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

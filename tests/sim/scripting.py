@@ -12,7 +12,7 @@ from tests.sim.workloads.operations import Operation, Steps, as_received, statem
 from txstore.errors import StoreError
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, RUN, WAIT, TxnRequest
-from txstore.protocol.requests import NamedLockWait, OpenTxnInfo, Statement
+from txstore.protocol.requests import Isolation, NamedLockWait, OpenTxnInfo, Statement
 
 
 def until(simulation: Simulation, condition: Callable[[], Any]) -> None:
@@ -92,8 +92,8 @@ class SqlClient:
 class SqlTransaction:
     """Holds an interactive transaction open. `responses` is empty while its last call waits."""
 
-    def __init__(self, simulation: Simulation, driver: Driver, is_read_committed: bool = False) -> None:
-        self._simulation, self._driver, self._is_read_committed = simulation, driver, is_read_committed
+    def __init__(self, simulation: Simulation, driver: Driver, isolation: Isolation = Isolation.SERIALIZABLE) -> None:
+        self._simulation, self._driver, self._isolation = simulation, driver, isolation
         self.responses: list[Any] = []
         self.held_locks: list[str] = []
         driver.gateway.interactive.begin(0, b"", self.responses.append)
@@ -106,7 +106,7 @@ class SqlTransaction:
         self._driver.wake()
 
     def start(self, sql: str, **options: Any) -> None:
-        self.send(RUN, Statement(sql, is_read_committed=self._is_read_committed, **options))
+        self.send(RUN, Statement(sql, isolation=self._isolation, **options))
 
     def blocked(self, sql: str) -> None:
         self.start(sql)

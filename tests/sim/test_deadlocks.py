@@ -17,7 +17,7 @@ from tests.sim.scripting import SqlClient, SqlTransaction, wait_for_response
 from tests.sim.simulation import Simulation
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, SAVEPOINT
-from txstore.protocol.requests import NamedLockWait, OpenTxnInfo, Reply
+from txstore.protocol.requests import Isolation, NamedLockWait, OpenTxnInfo, Reply
 
 ADD, READ = "UPDATE t SET a = a + 1 WHERE id = {}".format, "SELECT a FROM t WHERE id = {}".format
 SUM = "SELECT sum(a) FROM t"
@@ -34,10 +34,10 @@ class Stage(SqlClient):
         self.rows("CREATE TABLE t (id INT PRIMARY KEY, code INT UNIQUE, a INT)")
         self.rows("INSERT INTO t SELECT n, n, 0 FROM generate_series(1, 9) n")
 
-    def transactions(self, count: int, is_read_committed: bool = False) -> list[SqlTransaction]:
+    def transactions(self, count: int, isolation: Isolation = Isolation.SERIALIZABLE) -> list[SqlTransaction]:
         """Begins them at different nodes, oldest first."""
         drivers = self.simulation.cluster.drivers()
-        return [SqlTransaction(self.simulation, drivers[at % len(drivers)], is_read_committed) for at in range(count)]
+        return [SqlTransaction(self.simulation, drivers[at % len(drivers)], isolation) for at in range(count)]
 
     def rows(self, sql: str) -> Any:
         return self.reply_to(self.send(sql)).results[0].rows
@@ -254,7 +254,7 @@ def test_a_new_child_waits_for_a_parent_whose_key_changes(stage: Stage) -> None:
 
 
 def test_a_query_sees_the_latest_commits_and_its_own_writes_and_blocks_nobody(stage: Stage) -> None:
-    reader, writer = stage.transactions(2, is_read_committed=True)
+    reader, writer = stage.transactions(2, isolation=Isolation.READ_COMMITTED)
     writer.rows(ADD(1))
     assert reader.rows(SUM) == [[0]]
     reader.rows("UPDATE t SET a = 10, code = 20 WHERE id = 2")
@@ -277,7 +277,7 @@ def test_a_query_sees_its_own_spills_and_the_first_rows_of_a_table(
     monkeypatch.setattr(spilling, "MAX_BUFFERED_ROWS", 8)
     monkeypatch.setattr(spilling, "SPILL_ROWS", 4)
     stage.rows("CREATE TABLE u (id INT PRIMARY KEY)")
-    writer, other = stage.transactions(2, is_read_committed=True)
+    writer, other = stage.transactions(2, isolation=Isolation.READ_COMMITTED)
     writer.rows("INSERT INTO u VALUES (0)")
     writer.call(SAVEPOINT)
     writer.rows("INSERT INTO u SELECT generate_series(1, 99)")
@@ -287,7 +287,7 @@ def test_a_query_sees_its_own_spills_and_the_first_rows_of_a_table(
 
 
 def test_a_query_beside_transfers_reads_one_snapshot(stage: Stage) -> None:
-    (reader,) = stage.transactions(1, is_read_committed=True)
+    (reader,) = stage.transactions(1, isolation=Isolation.READ_COMMITTED)
     reader.rows(ADD(stage.one))
     reader.call(SAVEPOINT)
     others = ", ".join(str(id) for id in range(1, 10) if id != stage.one)
@@ -300,7 +300,7 @@ def test_a_query_beside_transfers_reads_one_snapshot(stage: Stage) -> None:
 
 
 def test_a_query_does_not_wait_for_a_half_prepared_request_that_waits_for_it(stage: Stage) -> None:
-    (reader,) = stage.transactions(1, is_read_committed=True)
+    (reader,) = stage.transactions(1, isolation=Isolation.READ_COMMITTED)
     reader.rows(ADD(stage.one))
     request = stage.blocked("UPDATE t SET a = a + 1")
     assert reader.rows(SUM) == [[1]]

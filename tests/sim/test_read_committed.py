@@ -8,14 +8,14 @@ from typing import Any
 
 import pytest
 
-from nodes.gateway.execution import gathering
-from nodes.sql.gather import reads
+from nodes.gateway.execution import isolation
 from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.simulation import Simulation
 from tests.sim.workloads.read_committed import ReadCommittedWorkload
 from tests.support.tiers import long
 from txstore.errors import StoreError
 from txstore.protocol.messages import ROLLBACK
+from txstore.protocol.requests import Isolation
 
 ADD, SUM = "UPDATE t SET a = a + 1 WHERE id = {}".format, "SELECT sum(a) FROM t"
 
@@ -31,9 +31,9 @@ class Family(SqlClient):
         self.rows("CREATE INDEX ON child (parent)")
         self.rows("INSERT INTO child VALUES (1, 1, 0), (2, 2, 0)")
 
-    def transactions(self, count: int) -> list[SqlTransaction]:
+    def transactions(self, count: int, level: Isolation = Isolation.READ_COMMITTED) -> list[SqlTransaction]:
         drivers = self.simulation.cluster.drivers()
-        return [SqlTransaction(self.simulation, each, is_read_committed=True) for each in drivers[:count]]
+        return [SqlTransaction(self.simulation, each, level) for each in drivers[:count]]
 
     def rows(self, sql: str) -> Any:
         return self.query(sql).results[0].rows
@@ -77,13 +77,40 @@ def test_a_text_that_looks_like_many_rows_counts_as_one(stage: Family) -> None:
 
 
 def test_a_search_locks_only_the_rows_that_it_changes_or_returns(stage: Family) -> None:
-    other, searcher = stage.transactions(2)
-    other.rows("INSERT INTO t VALUES (10, 10, 0)")
+    (searcher,) = stage.transactions(1)
     searcher.rows("SELECT id FROM t WHERE code > 0 ORDER BY code LIMIT 1 FOR UPDATE")
     searcher.rows("SELECT id FROM t WHERE id + 0 = 2 FOR SHARE")
     searcher.rows("UPDATE t SET a = (SELECT max(code) FROM t) WHERE id + 0 = 3")
+    searcher.rows("UPDATE t SET a = 1 WHERE id IN (4, 5) AND code + 0 = 4")
+    searcher.rows("UPDATE t SET a = 1 WHERE id = 6 AND a = 7")
+    searcher.rows("SELECT FROM t WHERE id = 10 FOR UPDATE")
+    searcher.rows("SELECT FROM t WHERE code = 10 FOR UPDATE")
+    searcher.rows("DO $$ BEGIN PERFORM sum(a) FROM t; PERFORM FROM t ORDER BY -code LIMIT 1 FOR UPDATE; END $$")
+    searcher.rows("CREATE TABLE copy AS TABLE t")
+    assert searcher.rows("SELECT count(*) FROM copy JOIN t USING (id, a)") == [[9]]
     locked = [id for id in range(1, 10) if isinstance(stage.query(ADD(id), 1), StoreError)]
-    assert locked == [1, 2, 3]
+    assert locked == [1, 2, 3, 4, 9]
+    assert stage.rows("INSERT INTO t VALUES (10, 10, 0) RETURNING id") == [[10]]
+
+
+@pytest.mark.parametrize("lock", ["PERFORM FROM t WHERE id = 1 FOR UPDATE", ADD(1), "LOCK t"])
+def test_code_sees_all_that_the_last_holder_of_its_lock_wrote(stage: Family, lock: str) -> None:
+    holder, waiter = stage.transactions(2)
+    holder.rows("SELECT FROM t WHERE id = 1 FOR UPDATE")
+    holder.rows("INSERT INTO child VALUES (3, 2, 0)")
+    waiter.blocked(f"DO $$ BEGIN {lock}; INSERT INTO child SELECT 9, 2, count(*) FROM child WHERE parent = 2; END $$")
+    holder.commit()
+    waiter.result()
+    assert waiter.rows("SELECT n FROM child WHERE id = 9") == [[2]]
+
+
+def test_a_statement_that_runs_again_leaves_no_gap_in_a_sequence(stage: Family) -> None:
+    stage.rows("CREATE SEQUENCE numbers")
+    holder, waiter = stage.transactions(2)
+    holder.rows(ADD(1))
+    waiter.blocked("UPDATE t SET a = 10 * a + nextval('numbers') WHERE code = 1 RETURNING a")
+    holder.commit()
+    assert waiter.result() == [[11]]
 
 
 def test_a_search_that_has_waited_for_a_row_sees_all_that_its_holder_wrote(stage: Family) -> None:
@@ -131,13 +158,14 @@ def test_a_conflict_does_not_show_a_search_half_of_a_transaction(stage: Family) 
     assert upsert.result() == [[-2]]
 
 
-def test_a_search_of_too_many_rows_locks_its_range(stage: Family, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reads, "MAX_LOCKED_KEYS", 1)
+def test_a_search_that_keeps_meeting_changes_locks_its_range(stage: Family, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(isolation, "MAX_SNAPSHOTS", 1)
     other, searcher = stage.transactions(2)
-    other.rows("INSERT INTO t VALUES (10, 10, 0)")
+    other.rows(ADD(1))
     searcher.blocked("UPDATE t SET a = a + 1")
     other.commit()
     searcher.result()
+    assert isinstance(stage.query("INSERT INTO t VALUES (10, 10, 0)", 1), StoreError)
     searcher.commit()
     assert stage.rows(SUM) == [[10]]
 
@@ -145,11 +173,11 @@ def test_a_search_of_too_many_rows_locks_its_range(stage: Family, monkeypatch: p
 def test_a_search_for_one_committed_row_waits_without_a_snapshot(
     stage: Family, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gathering.SnapshotSearchExecutor, "_gather", None)
+    monkeypatch.setattr(isolation.SnapshotSearch, "begin", None)
     holder, *waiters = stage.transactions(3)
-    holder.rows("UPDATE t SET a = 1 WHERE code = 1")
+    holder.rows("UPDATE t SET a = 1 WHERE id = 1")
     waiters[0].blocked(ADD(1))
-    waiters[1].blocked("UPDATE t SET a = a + 1 WHERE code = 1")
+    waiters[1].blocked("UPDATE t SET a = a + 1, code = 1 WHERE id = 1")
     holder.commit()
     for each in waiters:
         each.result()

@@ -21,7 +21,7 @@ from tests.sim.workloads.operations import as_received
 from txstore.errors import TransactionAborted
 from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, RUN, TxnRequest
-from txstore.protocol.requests import COMMITTED, EXPIRED, Reply, Request, Statement
+from txstore.protocol.requests import COMMITTED, EXPIRED, Isolation, Reply, Request, Statement
 
 
 def test_children_have_the_rows_and_the_history_and_nothing_crosses_the_network() -> None:
@@ -273,7 +273,13 @@ def test_a_transaction_whose_writes_were_lost_before_a_split_reads_no_child(writ
         cluster.split("s1")
         if is_outdated:  # the snapshot read of READ COMMITTED then learns of the split
             forget_splits(client)
-        request = TxnRequest(0, id, RUN, 0, [Statement(TOTAL, is_read_committed=is_outdated)])
+        request = TxnRequest(
+            0,
+            id,
+            RUN,
+            0,
+            [Statement(TOTAL, isolation=Isolation.READ_COMMITTED if is_outdated else Isolation.SERIALIZABLE)],
+        )
         client._run(partial(client.driver.gateway.interactive.handle, request))
         assert isinstance(client.response, TransactionAborted), client.response
         assert client.response.info.retryable

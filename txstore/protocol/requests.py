@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import datetime
+from enum import Enum
 from itertools import chain
 from types import NoneType
 from typing import Any
@@ -136,6 +137,14 @@ class RandomSeed(msgspec.Struct, array_like=True, frozen=True, gc=False):
 NO_SEED = RandomSeed()
 
 
+class Isolation(Enum):
+    """Lists the isolation levels under PostgreSQL's names (docs/architecture/5-shard-transactions.md)."""
+
+    READ_COMMITTED = "read committed"
+    REPEATABLE_READ = "repeatable read"
+    SERIALIZABLE = "serializable"
+
+
 class Statement(msgspec.Struct, array_like=True):
     """`params` is a list for `$1` and `?`, or a dict for `:name`. `expect_rows` is -1 if any count is fine.
 
@@ -175,7 +184,7 @@ class Statement(msgspec.Struct, array_like=True):
     session: str = ""
     lock_timeout_ms: int = 0
     may_spool: bool = False  # a large result may have a `next`, even without a `page`
-    is_read_committed: bool = False  # a plain query that is a call of its own reads a fresh snapshot, without locks
+    isolation: Isolation = Isolation.SERIALIZABLE  # that of the first statement holds for its request or call
     lacks: tuple[str, ...] = ()  # a node sets this to the rights that the sender does not have
     drawn: dict[int, tuple[int, bool, int]] | None = None  # see DRAWN in effects.py
     writes: bool = False  # a SELECT with functions of users counts as a write

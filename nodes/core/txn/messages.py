@@ -31,7 +31,7 @@ import msgspec
 
 from nodes.core.oracle import TimestampRequest, TimestampResponse
 from nodes.sql.schema import Fragment, SequenceState, ShardRows
-from txstore.errors import ErrorInfo
+from txstore.errors import Conflict, ErrorInfo
 from txstore.protocol import ids
 
 # `Execute.finish` takes these values. KEEP_OPEN keeps locks and images in memory for the next step. CONFIRM
@@ -292,6 +292,18 @@ class GiveWay(msgspec.Struct, array_like=True, tag=234):
 
 RESTART = ErrorInfo("restart", "the statement has given way in a deadlock")  # only the gateway sees this error
 WOULD_WAIT = ErrorInfo("would_wait", "a step that prepares or probes would have to wait")  # likewise
+_CONCURRENT_UPDATE = "could not serialize access due to concurrent update"
+
+
+def concurrent_update() -> Conflict:
+    """Returns the error of a fragment whose rows are not `unchanged_since` its snapshot."""
+    return Conflict(
+        _CONCURRENT_UPDATE, detail={"hint": "The statement has changed nothing. Run its transaction again."}
+    )
+
+
+def is_concurrent_update(error: ErrorInfo | None) -> bool:
+    return error is not None and error.code == Conflict.code and error.message == _CONCURRENT_UPDATE
 
 
 class UpdatePriority(msgspec.Struct, array_like=True, tag=27):

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from msgspec.structs import replace
 
 from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
-from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepResponse
+from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepResponse, concurrent_update
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.private_catalog import PrivateCatalog
@@ -22,8 +22,8 @@ from nodes.gateway.execution.statements import Rows, decoded
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_check
 from nodes.sql.gather.reads import FragmentsByShard
-from nodes.sql.plan import GatherStatement, TriggerEvent
-from nodes.sql.schema import DEFERRED, Fragment, SequenceState
+from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
+from nodes.sql.schema import DEFERRED, SKIP_LOCKED, Fragment, Lock, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import StatementContext
@@ -37,6 +37,7 @@ NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
 MAX_EVENT_BYTES, FIRED_BYTES = 64 << 20, 256 << 10
+MAX_REFRESHED_RANGES = 1_000  # the event loop of a shard compares this many
 
 
 class DeferredEvents(NamedTuple):
@@ -66,7 +67,7 @@ class _Restart(Exception):
 
 
 class SearchAbandoned(Exception):
-    """Under READ COMMITTED, a statement must release its locks and search for its rows in the next way."""
+    """A statement must release its locks, and search for its rows in the next way (isolation.py)."""
 
 
 async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
@@ -135,7 +136,9 @@ class LockingAccess:
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
         self._is_in_statement = False
-        self.snapshot: SnapshotAccess | None = None  # of the running statement, under READ COMMITTED
+        self.snapshot: SnapshotAccess | None = None  # in which the running statement searches (isolation.py)
+        self.repeatable_ts = 0  # the snapshot of the running call, under REPEATABLE READ
+        self.statement_locks: set[tuple[int, bytes, str]] = set()  # those on existing rows, if it has a `snapshot`
         # The states of the sequences that its schema changes have locked, by id and version (`TxnSequences`).
         self.sequences: dict[int, dict[int, SequenceState]] = {}
         self.returns_effects = False  # an SQL session keeps them itself (effects.py)
@@ -151,7 +154,24 @@ class LockingAccess:
         self.modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
         self._saved: dict[str, _SavedState] = {}
 
+    @property
+    def snapshot_ts(self) -> int:
+        """Returns the timestamp of the snapshot on which the running statement relies so far, or 0."""
+        return self.repeatable_ts if self.snapshot is None else self.snapshot.ts
+
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        """Fails with `concurrent_update` if it meets a row that differs from that snapshot."""
+        if self.snapshot is None and not self.repeatable_ts:
+            return await self.run_on_latest(parts, deadline)
+        ts = self.snapshot_ts
+        checked = {shard: [_unchanged_since(each, ts) for each in fragments] for shard, fragments in parts.items()}
+        rows = await self.run_on_latest(checked, deadline)
+        for fragments in parts.values() if self.snapshot is not None else ():
+            self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
+        return rows
+
+    async def run_on_latest(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        """Takes no notice of the snapshot, as the checks of constraints must."""
         if self._is_in_statement:
             return await self._step(parts, deadline)
         return await self.as_statement(partial(self._step, parts, deadline), deadline)
@@ -164,6 +184,7 @@ class LockingAccess:
         try:
             while True:
                 self.session.begin_statement()
+                self.statement_locks.clear()
                 with suppress(_Restart):
                     if awaited:
                         await self._step(awaited, deadline, AWAIT)
@@ -175,6 +196,7 @@ class LockingAccess:
 
     async def release_statement(self, deadline: int) -> None:
         """Releases the locks of the running statement, whose steps must be undone."""
+        self.statement_locks.clear()
         if self.session.statement_shards:
             await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, RELEASE)
 
@@ -215,6 +237,17 @@ class LockingAccess:
                 if fragments[number].writes:
                     self.rows_written += result.row_count
                     self.written |= {(shard, table) for table, _ in fragments[number].tables}
+
+    def has_written_for(self, query: BoundStatement) -> bool:
+        """Returns whether a query may meet the writes of this transaction."""
+        gathered = query.gathered
+        if self.catalog is not None:
+            return True
+        if gathered is None:
+            read = [(f"s{shard}", table) for shard, each in query.fragments.items() for table, _ in each.tables]
+            return not self.written.isdisjoint(read)
+        tables = [stored.table.id for stored in gathered.plan.tables]
+        return any(gathered.plan.runs_code or table in tables for _, table in self.written)
 
     async def with_verified_errors(self, work: Awaitable[T], deadline: int) -> T:
         """Runs `work`, whose errors may follow from the rows that it has read. A deposed leader may have sent these,
@@ -315,6 +348,30 @@ class LockingAccess:
         return DeferredEvents(due, len(due), statement, size) if due else None
 
 
+def _unchanged_since(fragment: Fragment, ts: int) -> Fragment:
+    """A fragment without SQL, such as that of LOCK TABLE, relies on no row."""
+    return replace(fragment, unchanged_since=ts) if ts and fragment.sql else fragment
+
+
+def _locks_on_existing(fragment: Fragment) -> list[tuple[int, bytes, str]]:
+    """SKIP LOCKED has the keys of its chosen rows only as parameters."""
+    if fragment.is_insert:
+        return []
+    if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED and not fragment.rows.peeks:
+        return [(fragment.tables[0][0], repr(fragment.params).encode(), fragment.rows.mode)]
+    return [(lock.table, lock.key, lock.mode) for lock in fragment.locks if not lock.is_intention]
+
+
+class LatestAccess:
+    """Reads the latest rows under locks, whatever the snapshot of the transaction has."""
+
+    def __init__(self, locking: LockingAccess) -> None:
+        self._locking = locking
+
+    async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        return await self._locking.run_on_latest(parts, deadline)
+
+
 class PreparingAccess:
     """Serves one round of reads, which also prepares the transaction."""
 
@@ -328,8 +385,8 @@ class PreparingAccess:
         return await self._locking.run_and_prepare(parts, deadline)
 
 
-class ReadCommittedAccess:
-    """Reads one fresh snapshot together with a transaction's own writes, and takes no locks.
+class TxnSnapshotAccess:
+    """Reads one snapshot together with a transaction's own writes, and takes no locks.
 
     Those writes are in the memory of the shards' leaders, so a fragment that may meet them runs as a step. A snapshot
     read without SQL precedes it, and waits for the transactions that may commit below the timestamp."""
@@ -337,9 +394,17 @@ class ReadCommittedAccess:
     def __init__(self, snapshot: SnapshotAccess, locking: LockingAccess) -> None:
         self._snapshot = snapshot
         self._locking = locking
+        self._searched: dict[str, set[tuple[int, bytes, str]]] = {}  # the locks that it has not taken, by shard
         snapshot.txn = locking.session.txn
 
+    @property
+    def catalog(self) -> PrivateCatalog | None:
+        return self._locking.catalog
+
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        for shard, fragments in parts.items():
+            ranges = [(lock.table, lock.key, lock.mode) for each in fragments for lock in each.locks]
+            self._searched.setdefault(shard, set()).update(ranges)
         own = [(shard, at) for shard in parts for at, each in enumerate(parts[shard]) if self._is_written(shard, each)]
         reads = {shard: list(fragments) for shard, fragments in parts.items()}
         for shard, at in own:
@@ -350,11 +415,27 @@ class ReadCommittedAccess:
         step: FragmentsByShard = {}
         for shard, at in own:
             step.setdefault(shard, []).append(replace(parts[shard][at], read_ts=self._snapshot.ts))
-        answers = {shard: iter(decoded(each)) for shard, each in (await self._locking.run(step, deadline)).items()}
+        with_own_writes = await self._locking.run_on_latest(step, deadline)
+        answers = {shard: iter(decoded(each)) for shard, each in with_own_writes.items()}
         merged = {shard: decoded(rows[shard]) for shard in step}
         for shard, at in own:
             merged[shard][at] = next(answers[shard])
         return {**rows, **merged}
 
     def _is_written(self, shard: str, fragment: Fragment) -> bool:
+        """No snapshot has the transaction's own schema changes either."""
+        if self._locking.catalog is not None:
+            return True
         return any((shard, table) in self._locking.written for table, _ in fragment.tables)
+
+    async def refresh(self, fresh: SnapshotAccess, deadline: int) -> None:
+        """Raises `concurrent_update` unless all its reads would have found the same rows in the `fresh` snapshot."""
+        parts: FragmentsByShard = {}
+        for shard, ranges in self._searched.items():
+            if len(ranges) > MAX_REFRESHED_RANGES:
+                raise concurrent_update()
+            locks = [Lock(table, key, mode) for table, key, mode in sorted(ranges)]
+            parts[shard] = [replace(NO_OP, locks=locks, unchanged_since=self._snapshot.ts)]
+        fresh.txn = self._snapshot.txn
+        if parts:
+            await fresh.run(parts, deadline)

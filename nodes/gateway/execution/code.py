@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.execution.access import NO_OP, LockingAccess
+from nodes.gateway.execution.access import NO_OP, LockingAccess, SearchAbandoned
 from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.gathering import GROWTH, MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
 from nodes.gateway.execution.shard_reads import Fetched
@@ -61,6 +61,8 @@ class CodeExecutor(SpillingExecutor):
         self._known: set[bytes] = set()  # `Discovery.known` before the last run
         self._peeked: dict[int, list[bytes]] = {}  # the rows that SKIP LOCKED could choose in the last run
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all
+        self._searched: set[int] = set()  # the tables that any run has scanned
+        self._may_catch_lock_errors = False
 
     async def _run_at_any_size(self) -> GatherResult:
         try:
@@ -78,6 +80,10 @@ class CodeExecutor(SpillingExecutor):
                         if len(footprints) > MAX_FOOTPRINTS:
                             del footprints[next(iter(footprints))]
                     return await self._finish(run)
+        except LockNotAvailable:
+            if self._may_catch_lock_errors and self._reads.searches is not None:
+                raise SearchAbandoned from None  # only a scan that locks can pass the error to its own statement
+            raise
         finally:
             self._limit_lock_waits(0)
             if self._is_spilled:
@@ -101,6 +107,7 @@ class CodeExecutor(SpillingExecutor):
             rows[at] = peeked + rows[at]  # the later version of a row counts
         gathered = replace(self._gathered, plan=replace(self._plan, scans=[], rounds=[]))
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
+        work.marked_tables = list(self._row_marks)
         self._discovery.drawn = set(ranges.blocks())
         task = EvaluateCode(EvaluateSpilled(work, self._files, self._directory), self._is_spilled, self._discovery)
         run: CodeResult = await self._reads.compute(task)
@@ -123,7 +130,8 @@ class CodeExecutor(SpillingExecutor):
         found, discovery = run.found, self._discovery
         self._require_writing(run.writes_at_once)
         self._limit_lock_waits(run.lock_timeout_ms)
-        if await self._read_more(run) or not run.is_complete:
+        has_new_marks = self._follow_search(run)
+        if await self._read_more(run) or not run.is_complete or has_new_marks:
             return True
         if run.table_lock is not None:
             discovery.table_locks[run.table_lock.key] = await self._lock_table(run.table_lock)
@@ -145,6 +153,20 @@ class CodeExecutor(SpillingExecutor):
             ranges = await self._sequence_ranges()
             is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(found.seq_states)
         return is_extended or run.lacks_changes
+
+    def _follow_search(self, run: CodeResult) -> bool:
+        """Returns whether the run has locked rows of a snapshot, and was not asked to tell which."""
+        marked_before = set(self._row_marks)
+        self._note_row_marks()
+        self._searched |= super()._searched_tables()
+        self._may_catch_lock_errors = run.may_catch_lock_errors
+        # A replay must find the rows that this trial has found.
+        if self._discovery.is_replayed or any(table in self._complete for table in self._row_marks):
+            self._require_range_locks()
+        return any(self._rows[table] for table in self._row_marks if table not in marked_before)
+
+    def _searched_tables(self) -> set[int]:
+        return self._searched
 
     def _require_writing(self, writes: bool) -> None:
         if writes and self._bound.reads_only and not self._bound.is_explained:
@@ -172,8 +194,9 @@ class CodeExecutor(SpillingExecutor):
             found.error.detail[NOTICES] = run.notices
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
+            self._bound.drawn = ranges.blocks()
+            await self._lock_marked(found, self._rows)
             await self._conclude(found, ranges)
-        self._bound.drawn = ranges.blocks()
         await self._write(found)
         if run.events and isinstance(access, LockingAccess):
             access.defer_events(run.events, self._gathered)
@@ -248,6 +271,7 @@ class CodeExecutor(SpillingExecutor):
         self._known = self._discovery.known
         await self._add_rows(run.found.dependent_reads)
         for id in run.found.needed_tables:
+            self._require_range_locks()
             await self._spill_whole(self._position(id))
         self._narrow_runs += int(self._has_new_rows)
         self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
@@ -301,12 +325,19 @@ class CodeExecutor(SpillingExecutor):
             return [(await self._add_rows([each]))[0] for each in plans]
         if found is None:
             await self._spill_whole(tables[0])
+            self._require_locks_of(plans)
             return [None]
         by_plan = dict(zip(wanted, found, strict=True))
         for table in dict.fromkeys(tables):
             own = [each for at, each in by_plan.items() if tables[at] == table and not plans[at].context.peeks]
             await self._keep(table, [packed for each in own for packed in each.packed])
+        self._require_locks_of(plans)
         return [by_plan.get(at) for at in range(len(plans))]
+
+    def _require_locks_of(self, plans: list[ReadPlan]) -> None:
+        """A table in temporary files replaces a locking read only if it was read under locks itself."""
+        if any(not plan.context.at_snapshot and self._position(plan.table.id) in self._complete for plan in plans):
+            self._require_range_locks()
 
     async def _try_fetch(self, plans: list[ReadPlan]) -> list[Fetched] | None:
         try:
@@ -328,6 +359,8 @@ class CodeExecutor(SpillingExecutor):
             self._has_new_rows = True
 
     async def _spill_whole(self, table: int) -> None:
+        if table in self._row_marks:
+            self._require_range_locks()
         if table not in self._complete:
             self._is_spilled = self._has_new_rows = True
             self._rows[table].clear()

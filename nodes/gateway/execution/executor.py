@@ -6,21 +6,23 @@ from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from itertools import groupby
+from typing import TypeVar
 
 import msgspec
 
 from nodes.core.limits import MAX_BYTES
 from nodes.core.txn.gateway.session import DONE
+from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan, table_changed
-from nodes.gateway.dispatch.reads import MULTI_ROUND
-from nodes.gateway.execution import explain
+from nodes.gateway.dispatch.reads import LATEST, MULTI_ROUND
+from nodes.gateway.execution import explain, isolation
 from nodes.gateway.execution.access import (
     LockingAccess,
     PreparingAccess,
-    ReadCommittedAccess,
     SearchAbandoned,
     ShardAccess,
     SnapshotAccess,
+    TxnSnapshotAccess,
     across_splits,
 )
 from nodes.gateway.execution.code import CodeExecutor
@@ -31,25 +33,25 @@ from nodes.gateway.execution.effects import (
     has_last_writes,
     notifying_statements,
 )
-from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, RestoreExecutor, SnapshotSearchExecutor
+from nodes.gateway.execution.gathering import GatherExecutor, PageExecutor, RestoreExecutor
+from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.postgres.replay import Replayed
 from nodes.sql.plan import CALL, RESTORE, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large
-from txstore.errors import BadRequest, LockLost, NotSupported, StoreError, TooLarge
+from txstore.errors import BadRequest, Conflict, LockLost, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import NEEDS_LOCK, Effect
-from txstore.protocol.requests import WRITES, Result, Results, Statement, as_writes
+from txstore.protocol.requests import WRITES, Isolation, RandomSeed, Result, Results, Statement, as_writes
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
-# Under READ COMMITTED, a write or a locking read tries these ways to find its rows, in this order. Every other one
-# uses the last way (docs/architecture/5-shard-transactions.md).
-_PROBE, _SEARCH_SNAPSHOT, _LOCK_RANGES = range(3)
 _TRIGGERS_SAVEPOINT = "triggers".ljust(64)  # no client can use so long a name
+_KEYS_SAVEPOINT = "keys".ljust(64)
 MAX_FIRED_NOTICES = 1_000
 
+T = TypeVar("T")
 Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]]  # see replay.py
 
 
@@ -64,7 +66,7 @@ class Executor:
             deadline,
             catalog_ts,
         )
-        self._search = _LOCK_RANGES
+        self._searches: TxnSnapshotAccess | None = None  # while it searches IN_SNAPSHOT
         self._running: Statement | None = None  # deferred triggers see its session
         self._may_replay = False
         self._recorded: list[Replayed] = []
@@ -111,6 +113,7 @@ class Executor:
         entries = [] if gathered is None else [(id, version) for _, id, version in gathered.entries]
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
         reads.absent = bound.absent
+        reads.searches = self._searches
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):
             due = access.set_constraints(*bound.constraints)
@@ -133,7 +136,6 @@ class Executor:
         self, reads: ShardReads, number: int, bound: BoundStatement, gathered: GatherStatement
     ) -> msgspec.Raw:
         kind = GatherExecutor if gathered.page is None else PageExecutor
-        kind = SnapshotSearchExecutor if self._search == _SEARCH_SNAPSHOT else kind
         kind = RestoreExecutor if bound.kind == RESTORE else kind
         executor = kind(self._gateway, reads, number, bound, gathered, self._catalog_ts)
         if not gathered.plan.runs_code:
@@ -160,6 +162,7 @@ class Executor:
                     path, temp_schema = running.context.search_path, running.context.temp_schema
                     plan.context = msgspec.structs.replace(plan.context, search_path=path, temp_schema=temp_schema)
                 reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
+                reads.searches = self._searches
                 parent = GatherExecutor(
                     self._gateway, reads, 0, BoundStatement(CALL, {}, MergePlan(), (), -1), gathered, 0
                 )
@@ -168,10 +171,16 @@ class Executor:
                 fired.effects += result.effects
         return fired
 
-    async def _fire_at_commit(self, access: LockingAccess) -> Result:
-        async def fire() -> Result:
-            return await access.with_verified_errors(self._fire_triggers(access, True), self._deadline)
+    async def _fire_all_triggers(self, access: LockingAccess) -> Result:
+        fire = partial(self._fire_triggers, access, True)
+        if self._running is not None and self._running.isolation is not Isolation.SERIALIZABLE:
+            with suppress(SearchAbandoned):
+                return await self._in_snapshot(access, fire, has_several_queries=True)
+            await access.release_statement(self._deadline)
+        return await access.with_verified_errors(fire(), self._deadline)
 
+    async def _fire_at_commit(self, access: LockingAccess) -> Result:
+        fire = partial(self._fire_all_triggers, access)
         try:
             return await across_splits(self._gateway.host, partial(access.as_statement, fire, self._deadline))
         except StalePlan:
@@ -219,53 +228,111 @@ class Executor:
         bounds: list[BoundStatement] | None,
     ) -> Results:
         planner = self._gateway.statements
-        # No snapshot has the transaction's own schema changes.
-        uses_snapshots = len(statements) == 1 and statements[0].is_read_committed and access.catalog is None
-        search = _PROBE if uses_snapshots else _LOCK_RANGES
+        abandoned: list[Search] = []
         while True:
             bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline, 0, access.catalog)
             on_planned(bounds)
-            is_abandoned, self._recorded = False, []
+            self._recorded = []
+            search = isolation.choose_search(statements[0].isolation, bounds, abandoned)
+            version = -1
             try:
-                if uses_snapshots and _is_plain_query(bounds[0]):
-                    return await self._read_committed(access, bounds)
-                return await self._locking(access, bounds, search)
+                if search is Search.UNDER_LOCKS:
+                    return await self._under_locks(access, bounds)
+                if all(map(isolation.is_plain_query, bounds)):
+                    return await self._query(access, bounds)
+                if search is Search.BY_KEY:
+                    return await self._by_key(access, bounds[0])
+                if statements[0].in_pages or not any(map(_lacks_gathered_plan, bounds)):
+                    return await self._search_snapshot(access, bounds)
+                statements = in_pages(statements)
             except SearchAbandoned:
-                statements = statements if bounds[0].gathered else in_pages(statements)  # that plan gathers its rows
-                version, search, is_abandoned = -1, search + 1, True
+                abandoned.append(search)
             except StalePlan as stale:
                 version = stale.version
             except TooLarge as error:
                 if not needs_pages(error, statements, bounds) or access.session.state == DONE:
                     raise
-                version, statements = -1, in_pages(statements)
+                statements = in_pages(statements)
             except BadRequest as error:
                 if WRITES not in error.info.detail:
                     raise
-                version, statements = -1, as_writes(statements, error.info)
-            if is_abandoned:
+                statements = as_writes(statements, error.info)
+            if search in abandoned:
                 await access.release_statement(self._deadline)
             if version >= 0:
                 await planner.catch_up(version, self._deadline)
             bounds = None
 
-    async def _locking(self, access: LockingAccess, bounds: list[BoundStatement], search: int) -> Results:
-        self._search = search if search != _LOCK_RANGES and _may_search_snapshot(bounds[0]) else _LOCK_RANGES
-        access.session.probes = self._search == _PROBE
+    async def _under_locks(self, access: LockingAccess, bounds: list[BoundStatement]) -> Results:
+        if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
+            return await self._direct(bounds)
+        with access.atomic():
+            return await access.with_verified_errors(self.run(bounds), self._deadline)
+
+    async def _by_key(self, access: LockingAccess, bound: BoundStatement) -> Results:
+        key_count = isolation.named_keys(bound)
+        access.session.probes = True
         try:
-            if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
-                return await self._direct(bounds)
-            with access.atomic():
-                return await access.with_verified_errors(self.run(bounds), self._deadline)
+            with access.atomic(_KEYS_SAVEPOINT) if key_count > 1 else nullcontext():
+                results = await self._under_locks(access, [bound])
+                if 0 < bound.row_count < key_count:
+                    raise SearchAbandoned
+        except Conflict as error:
+            if is_concurrent_update(error.info):  # the snapshot may lack that row, or have one that does not match
+                raise SearchAbandoned from None
+            raise
         finally:
             access.session.probes = False
+        if key_count and not bound.row_count:
+            await access.release_statement(self._deadline)
+        return results
 
-    async def _read_committed(self, locking: LockingAccess, bounds: list[BoundStatement]) -> Results:
-        """A transaction that has neither writes nor locks may also use the node's cached tables."""
-        locking.snapshot = snapshot = SnapshotAccess(self._gateway.reads, self._user)
-        snapshot.is_single_statement = not locking.session.shards
-        access: ShardAccess = ReadCommittedAccess(snapshot, locking) if locking.session.shards else snapshot
-        return await Executor(self._gateway, access, self._user, self._deadline).run(bounds)
+    async def _search_snapshot(self, access: LockingAccess, bounds: list[BoundStatement]) -> Results:
+        has_several_queries = len(bounds) > 1 or bounds[0].constraints is not None
+        for bound in bounds:
+            if (gathered := bound.gathered) is not None:
+                bound.fragments = {}  # they would lock what they search
+                has_several_queries |= gathered.plan.runs_code
+                fresh = self._gateway.statements.seed().hex()
+                gathered.random_seed = RandomSeed(*[part or fresh for part in gathered.random_seed.parts])
+        return await self._in_snapshot(access, partial(self._run_with_same_values, bounds), has_several_queries)
+
+    async def _run_with_same_values(self, bounds: list[BoundStatement]) -> Results:
+        """A run in a new snapshot takes the values that the last one has drawn from sequences."""
+        first = bounds[0]
+        if first.drawn and first.gathered is not None and len(bounds) == 1:
+            first.gathered.unused = first.drawn
+        return await self.run(bounds)
+
+    async def _in_snapshot(
+        self, access: LockingAccess, work: Callable[[], Awaitable[T]], has_several_queries: bool
+    ) -> T:
+        search = SnapshotSearch(self._gateway.reads, access, self._user, self._deadline)
+        running = search.run(partial(self._searching_in, work), has_several_queries)
+        return await access.with_verified_errors(running, self._deadline)
+
+    async def _searching_in(self, work: Callable[[], Awaitable[T]], searches: TxnSnapshotAccess) -> T:
+        self._searches = searches
+        try:
+            return await work()
+        finally:
+            self._searches = None
+
+    async def _query(self, locking: LockingAccess, bounds: list[BoundStatement]) -> Results:
+        """A query that can meet no write of its transaction is an ordinary read, and may use the cached tables."""
+        snapshot = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).begin()
+        access: ShardAccess = snapshot
+        if locking.session.shards:
+            snapshot.txn = locking.session.txn
+        if any(map(locking.has_written_for, bounds)):
+            access = TxnSnapshotAccess(snapshot, locking)
+        elif not snapshot.ts:
+            snapshot.is_single_statement = len(bounds) == 1
+            snapshot.mode = LATEST
+        try:
+            return await Executor(self._gateway, access, self._user, self._deadline).run(bounds)
+        finally:
+            locking.snapshot = None
 
     async def check_and_prepare(self, conditions: list[Statement], now_us: int) -> None:
         """Works like `check`, but first tries the checks in the round that prepares. If that meets a lock or a problem,
@@ -307,20 +374,8 @@ class Executor:
             raise LockLost.from_lease_check(error, str(next(iter(failed.params), ""))) from None
 
 
-def _is_plain_query(bound: BoundStatement) -> bool:
-    """The pages of a result need locks to fit together, and a sequence needs the transaction's priority."""
-    gathered = bound.gathered
-    is_plain = gathered is None or (gathered.page is None and not gathered.plan.sequences)
-    return is_plain and bound.kind == "select" and bound.reads_only and not bound.is_explained
-
-
-def _may_search_snapshot(bound: BoundStatement) -> bool:
-    """The pages of a result need range locks to fit together, and SKIP LOCKED waits for no row anyway."""
-    gathered = bound.gathered
-    if gathered is None:
-        return bound.is_direct and bound.kind != "insert"
-    plan = gathered.plan
-    return bool(plan.scans) and not plan.skip_locked_scans and gathered.page is None and not bound.is_explained
+def _lacks_gathered_plan(bound: BoundStatement) -> bool:
+    return bound.gathered is None and isolation.has_pushed_search(bound)
 
 
 def needs_pages(error: StoreError, statements: list[Statement], bounds: list[BoundStatement]) -> bool:

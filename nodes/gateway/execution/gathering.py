@@ -13,7 +13,9 @@ else through temporary files (`SpillingExecutor`).
 
 SKIP LOCKED is the exception. Its scans only peek at the rows that are free, and PostgreSQL chooses among them. Those
 that it has locked are then locked on their shards, before any write. If one is taken or changed, all begins again.
-READ COMMITTED has a second exception, which searches a snapshot (`SnapshotSearchExecutor`).
+
+Below SERIALIZABLE, the scans read a snapshot (isolation.py). The writes lock their rows, and `_lock_marked` locks those
+of FOR UPDATE. Conflicts, cascades and constraints read under locks at every level.
 """
 
 from __future__ import annotations
@@ -25,10 +27,9 @@ from typing import Any
 import msgspec
 
 from nodes.core.limits import is_overflow
-from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.base.cursors import seal, unseal
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.execution.access import LockingAccess, ReadCommittedAccess, SearchAbandoned, SnapshotAccess
+from nodes.gateway.execution.access import LockingAccess, SearchAbandoned, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import earlier_effects, record_effects
 from nodes.gateway.execution.inline import InlineExecutor
 from nodes.gateway.execution.sequences import SequenceRanges
@@ -64,7 +65,6 @@ MAX_UNSPILLED_BYTES = 8 << 20  # a spilling statement keeps small tables in memo
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
 OUT_OF_SPACE = ("53100", "53400")
 GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
-MAX_SNAPSHOTS = 8  # after this many outdated ones a search locks its ranges, so that it cannot starve
 
 
 class _RetrySkipLocked(Exception):
@@ -72,10 +72,6 @@ class _RetrySkipLocked(Exception):
 
     def __init__(self, growth: int) -> None:
         self.growth = growth
-
-
-class _SnapshotOutdated(Exception):
-    """A locked row may differ from the snapshot in which the statement has searched. Nothing was written."""
 
 
 class GatherExecutor:
@@ -107,6 +103,8 @@ class GatherExecutor:
         self._page_effects: list[Effect] = []  # of the pages that are written
         self._written_pages = 0
         self._needed = 0  # the rows that LIMIT and OFFSET take together
+        self._row_marks: dict[int, list[Scan]] = {}  # the scans of a snapshot whose rows need locks, by table
+        self._note_row_marks()
 
     async def run(self) -> msgspec.Raw:
         """Returns the encoded Result. Raises StalePlan, IndexUnusable if the shards should run the statement
@@ -230,7 +228,8 @@ class GatherExecutor:
                 limit = 0
             scans = await self._gather(top_n.scan if top_n and limit else -1, limit)
             try:
-                found = self._on_loop.select(scans) or await self._evaluate(scans, is_last=True)
+                found = None if self._row_marks else self._on_loop.select(scans)
+                found = found or await self._evaluate(scans, is_last=True)
             except _RetrySkipLocked as retry:
                 limit *= retry.growth
                 continue
@@ -313,6 +312,8 @@ class GatherExecutor:
             self._context.max_rows,
             row_mode=scan.row_mode,
         )
+        if self._reads.searches is not None and not context.peeks:
+            context = msgspec.structs.replace(self._context, at_snapshot=True)
         locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
         if scan.first_by is not None:
             locate.limit, locate.order = scan.first_count, scan.first_by
@@ -333,6 +334,7 @@ class GatherExecutor:
             rows[plan.scans[at].table].update(dict.fromkeys(fetched.packed))
         work = self._work(is_last, explains, prior_result)
         work.scanned = [len(table_rows) for table_rows in rows]
+        work.marked_tables = list(self._row_marks)
         ranges = await self._sequence_ranges()
         has_files = False
         while True:
@@ -345,6 +347,7 @@ class GatherExecutor:
                 raise StoreError.of(found.error)
             if await ranges.extend_if_exhausted(found.seq_states):
                 continue
+            self._bound.drawn = ranges.blocks()
             if found.locked or found.locked_files:
                 await self._lock_chosen(found, scans)
             if not await self._add_dependent_rows(found, rows):
@@ -354,7 +357,41 @@ class GatherExecutor:
         is_truncated = plan.top_n is not None and scans.get(plan.top_n.scan, Fetched([])).is_truncated
         if found.error is not None and plan.skip_locked_scans and is_truncated:
             raise _RetrySkipLocked(GROWTH)  # the cause may be that a subquery has found too few rows
+        await self._lock_marked(found, rows)
         return await self._conclude(found, ranges)
+
+    def _note_row_marks(self) -> None:
+        for scan in self._plan.scans if self._reads.searches is not None else ():
+            if scan.has_row_mark and scan.wait != SKIP_LOCKED:
+                self._row_marks.setdefault(scan.table, []).append(scan)
+
+    async def _lock_marked(self, found: GatherResult, rows: list[dict[bytes, None]]) -> None:
+        """Locks the rows of a snapshot that PostgreSQL has locked. Neither an error nor ON CONFLICT DO NOTHING tells
+        which row has caused it, and that row may just be being deleted. So they lock all that they could write."""
+        plan = self._plan
+        if self._reads.searches is None or (found.error is not None and NEEDS_LOCK in found.error.detail):
+            return
+        chosen = {at: [found.touched[at]] if at in found.touched else list(rows[at]) for at in self._row_marks}
+        if found.error is not None or plan.resolves_conflicts:
+            searched = self._searched_tables()
+            chosen.update({at: list(rows[at]) for at in plan.written if at in searched})
+        read_plans = []
+        for at, packed in chosen.items():
+            table = plan.tables[at].table
+            context = self._locking_context(at)
+            parts = await self._reads.compute(RereadRows(context, table, packed))
+            read_plans.append(ReadPlan(context, table, parts, "by key"))
+        await self._reads.fetch(read_plans)
+
+    def _searched_tables(self) -> set[int]:
+        return {scan.table for scan in self._plan.scans if scan.wait != SKIP_LOCKED}
+
+    def _locking_context(self, table: int) -> ReadContext:
+        """Returns the strongest way to lock among the marks of a table."""
+        marks = self._row_marks.get(table) or [Scan(table)]
+        strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
+        wait = NOWAIT if any(scan.wait == NOWAIT for scan in marks) else WAIT
+        return msgspec.structs.replace(self._context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
 
     async def _conclude(self, found: GatherResult, ranges: SequenceRanges) -> GatherResult:
         """Takes the run that counts, and raises its error."""
@@ -396,7 +433,7 @@ class GatherExecutor:
         work.explain_format = bound.explain_format
         work.earlier_effects = earlier_effects(self._reads.access) + self._page_effects
         work.catalog_ts, work.user = self._catalog_ts, self._reads.user
-        if isinstance(access := self._reads.access, LockingAccess) and access.catalog is not None:
+        if isinstance(access := self._reads.access, (LockingAccess, TxnSnapshotAccess)) and access.catalog is not None:
             work.layer = access.catalog.layer
         if self._may_spool(prior_result) and bound.columns and is_last and not explains:
             work.spool = SpoolCursor(self._gateway.host.node, directory_of(work.user, seed))
@@ -466,6 +503,8 @@ class SpillingExecutor(GatherExecutor):
 
     async def run_spilled(self, scans: dict[int, Fetched], empty_result: bytes = b"") -> GatherResult:
         """A page brings the rows of one of its `scans`, and an `empty_result` with the cursor that follows it."""
+        if self._row_marks:
+            self._require_range_locks()
         self._reads.start_over()
         self._reads.source = "the gathered rows, from temporary files"
         try:
@@ -478,6 +517,11 @@ class SpillingExecutor(GatherExecutor):
 
     def _may_spool(self, prior_result: bytes) -> bool:
         return self._gathered.may_spool
+
+    def _require_range_locks(self) -> None:
+        """Call it if rows in temporary files need locks. They are too many to lock them one by one."""
+        if self._reads.searches is not None:
+            raise SearchAbandoned
 
     async def _read_scans(self, found: dict[int, Fetched]) -> None:
         """Adds the rows of the small scans, which restrict later ones."""
@@ -513,6 +557,10 @@ class SpillingExecutor(GatherExecutor):
         writes = table in plan.written or any(each.writes for each in scans)
         wait = NOWAIT if any(each.wait == NOWAIT for each in scans) else WAIT
         context = ReadContext(self._context.statement, self._context.shards, writes, wait)
+        if any(each.wait == SKIP_LOCKED for each in scans):
+            self._require_range_locks()
+        if self._reads.searches is not None:
+            context = ReadContext(self._context.statement, self._context.shards, at_snapshot=True)
         scan = self._scan(PlanRead(context, plan.tables[table], Scan(table), [], []))
         page = await scan.next_page()
         await self._spill(table, scan, page)
@@ -554,9 +602,12 @@ class SpillingExecutor(GatherExecutor):
         for table, stored in enumerate(self._plan.tables):
             plans = [each for each in found.dependent_reads if each.table.id == stored.table.id]
             is_needed, count = stored.table.id in found.needed_tables, len(rows[table])
-            if table in self._complete or not (plans or is_needed):
+            if not (plans or is_needed):
                 continue
-            if is_needed or not await self._add_if_few(plans, table, rows):
+            if table in self._complete:
+                self._require_range_locks()
+            elif is_needed or not await self._add_if_few(plans, table, rows):
+                self._require_range_locks()
                 rows[table].clear()
                 await self._spill_table(table)
                 has_more = True
@@ -572,93 +623,6 @@ class SpillingExecutor(GatherExecutor):
                 raise
             return False
         return sum([len(packed) for each in rows for packed in each]) <= MAX_UNSPILLED_BYTES
-
-
-class SnapshotSearchExecutor(GatherExecutor):
-    """Runs a write or a locking read under READ COMMITTED, without locks on what it searches.
-
-    All scans read one fresh snapshot together with the transaction's own writes. The rows that PostgreSQL changes or
-    locks are then locked by their keys. If one has changed, the statement keeps these locks and begins again with a new
-    snapshot. Conflicts, cascades and constraints read with their usual locks.
-
-    *Invariants*: the scans see only the snapshot. Before the first write, each row that the statement changes or locks
-    is locked and the same as in the snapshot.
-    It raises SearchAbandoned if the rows are too many, or keep changing."""
-
-    def __init__(
-        self,
-        gateway: Services,
-        reads: ShardReads,
-        number: int,
-        bound: BoundStatement,
-        gathered: GatherStatement,
-        catalog_ts: int,
-    ) -> None:
-        plan = msgspec.structs.replace(gathered.plan, inline=None)  # only PostgreSQL tells which rows it has locked
-        super().__init__(gateway, reads, number, bound, msgspec.structs.replace(gathered, plan=plan), catalog_ts)
-        assert isinstance(reads.access, LockingAccess), "only a transaction has an isolation level"
-        self._locking = reads.access
-        self._snapshot_reads = reads  # each `_gather` replaces it
-        self._dependent: set[tuple[int, bytes]] = set()  # packed rows that were locked before the snapshot, by table
-
-    async def _run_at_any_size(self) -> GatherResult:
-        try:
-            for _ in range(MAX_SNAPSHOTS):
-                with suppress(_SnapshotOutdated):
-                    return await self._run_unpaged()
-        except TooLarge:
-            if self._locking.session.state == DONE:
-                raise
-        raise SearchAbandoned
-
-    async def _gather(self, limited: int, limit: int, pages: TablePages | None = None) -> dict[int, Fetched]:
-        self._locking.snapshot = snapshot = SnapshotAccess(self._gateway.reads, self._reads.user)
-        access = ReadCommittedAccess(snapshot, self._locking)
-        self._snapshot_reads = ShardReads(self._gateway.statements, access, self._reads.user, self._reads.deadline)
-        return await super()._gather(limited, limit, pages)
-
-    def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
-        return msgspec.structs.replace(super()._locate(at, found), context=self._context)
-
-    async def _fetch_scans(self, plans: list[ReadPlan]) -> list[Fetched]:
-        return await self._snapshot_reads.fetch(plans)
-
-    def _work(self, is_last: bool, explains: bool, prior_result: bytes) -> EvaluateGathered:
-        return msgspec.structs.replace(super()._work(is_last, explains, prior_result), lists_touched=True)
-
-    async def _add_dependent_rows(self, found: GatherResult, rows: list[dict[bytes, None]]) -> bool:
-        """The scans would also see these rows, which may be newer than the snapshot. So they need a snapshot that is
-        taken under their locks."""
-        tables = self._plan.scanned_tables
-        await self._lock_unchanged({at: [found.touched[at]] if at in found.touched else [*rows[at]] for at in tables})
-        counts = [len(each) for each in rows]
-        has_more = await super()._add_dependent_rows(found, rows)
-        added = {(at, packed) for at in tables for packed in [*rows[at]][counts[at] :]}
-        if not added <= self._dependent:
-            self._dependent |= added
-            raise _SnapshotOutdated
-        return has_more
-
-    async def _lock_unchanged(self, rows: dict[int, PackedRows]) -> None:
-        """Locks these rows of each table, and raises _SnapshotOutdated if one has changed."""
-        plans = []
-        for at, packed in rows.items():
-            table, context = self._plan.tables[at].table, self._locking_context(at)
-            parts = await self._reads.compute(RereadRows(context, table, packed))
-            locks = [lock for fragments in parts.values() for each in fragments for lock in each.locks]
-            if any(not lock.key and lock.mode[0] != "I" for lock in locks):  # so many keys lock the whole table
-                raise SearchAbandoned
-            plans.append(ReadPlan(context, table, parts, "by key"))
-        for packed, plan, locked in zip(rows.values(), plans, await self._reads.fetch(plans), strict=True):
-            if not await self._reads.compute(SameRows(plan.table, packed, locked.packed)):
-                raise _SnapshotOutdated
-
-    def _locking_context(self, table: int) -> ReadContext:
-        """Returns the strongest way to lock among the scans of a table."""
-        scans = [each for each in self._plan.scans if each.table == table]
-        strongest = max(scans, key=lambda scan: (scan.writes, not scan.row_mode))
-        wait = NOWAIT if any(each.wait == NOWAIT for each in scans) else WAIT
-        return msgspec.structs.replace(self._context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
 
 
 class PageExecutor(GatherExecutor):

@@ -70,6 +70,8 @@ class InlineExecutor:
         access, inline = reads.access, self._inline_plan
         if not isinstance(access, LockingAccess) or not isinstance(inline, (InlineInsert, InlineUpdate)):
             return None
+        if isinstance(inline, InlineUpdate) and reads.searches is not None:
+            return None  # it would lock its key before it has seen the row
         for skips_conflicts in (False, True):  # most rows are new, and looking for conflicts takes a step
             try:
                 with access.atomic(SAVEPOINT):

@@ -17,7 +17,7 @@ from nodes.sql.prepare import refuse_locks_on_system_tables
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
 from txstore.protocol.classifier import DDL
 from txstore.protocol.effects import CHANGED_SCHEMA, DEFERS, NEEDS_LOCK, NEXTVAL, NOTIFY, SETVAL, Effect
-from txstore.protocol.requests import NO_SEED, Statement
+from txstore.protocol.requests import NO_SEED, Isolation, Statement
 
 MAX_GRANTS = 100  # in one change
 _OF_OWN_TEXT = ("position", NEEDS_LOCK)  # these details of an error would be wrong for the client's
@@ -47,6 +47,7 @@ async def _run_steps(
     access, executor = ddl.access, Executor(ddl.gateway, ddl.access, ddl.user, deadline)
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
     plain.random_seed = NO_SEED
+    plain.isolation = Isolation.SERIALIZABLE  # the trial has locked what it has searched
     plain.is_internal = plain.appends_timestamp = False
     try:
         for batch in _batches(steps):

@@ -11,7 +11,7 @@ import msgspec
 
 from nodes.core.limits import MAX_BYTES, may_run_inline, overflow
 from nodes.gateway.base.errors import table_changed
-from nodes.gateway.execution.access import LockingAccess, ShardAccess
+from nodes.gateway.execution.access import LatestAccess, LockingAccess, ShardAccess
 from nodes.gateway.execution.statements import StatementProcessor, decoded, try_inline
 from nodes.postgres.exclusion import CheckExclusion
 from nodes.sql.gather import reads, rows
@@ -116,10 +116,12 @@ class ShardReads:
     ) -> None:
         self.statements, self.access, self.user, self.deadline = statements, access, user, deadline
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
+        self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0
         self.absent: tuple[str, ...] = ()  # is checked with the entries; see `Fragment`
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
+        self._rounds = access  # `check` replaces it for a while
         self._unvalidated = self._entries = tuple([each for each in entries if each[0] != CATALOG_TABLE])
 
     async def compute(self, work: Any) -> Any:
@@ -141,18 +143,20 @@ class ShardReads:
         if self._unvalidated:
             await self.run({})
 
-    async def run(self, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:
+    async def run(self, parts: FragmentsByShard, at_snapshot: bool = False) -> dict[str, list[ShardRows]]:
         for shard, fragments in parts.items():
             for each in fragments:
                 if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
                     self.touched[each.tables[0][0], shard] = each
-        if self._unvalidated:
+        if self._unvalidated and not at_snapshot:  # only a step can lock the entries
             shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
             check = plan_check(self._unvalidated, self.absent)
             parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
-            found = {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
+            found = {name: decoded(rows) for name, rows in (await self._rounds.run(parts, self.deadline)).items()}
             return {**found, shard: found[shard][1:]}
-        return {name: decoded(rows) for name, rows in (await self.access.run(parts, self.deadline)).items()}
+        access = self.searches if at_snapshot else self._rounds
+        assert access is not None, "the statement searches in a snapshot"
+        return {name: decoded(rows) for name, rows in (await access.run(parts, self.deadline)).items()}
 
     async def write(self, steps: list[msgspec.Raw]) -> None:
         for step in steps:
@@ -187,14 +191,24 @@ class ShardReads:
         return ReadPlan(plan.context, plan.table, parts, "by key")
 
     async def _read(self, plans: Sequence[ReadPlan]) -> list[Fetched]:
-        """Reads in one round."""
+        """SKIP LOCKED peeks at the latest rows beside searches of the snapshot, which takes a round of its own."""
+        searches = [plan for plan in plans if plan.context.at_snapshot]
+        if len(searches) in (0, len(plans)):
+            return await self._read_together(plans, bool(searches))
+        latest = iter(await self._read_together([plan for plan in plans if not plan.context.at_snapshot], False))
+        searched = iter(await self._read_together(searches, True))
+        return [next(searched if plan.context.at_snapshot else latest) for plan in plans]
+
+    async def _read_together(self, plans: Sequence[ReadPlan], at_snapshot: bool) -> list[Fetched]:
         parts: FragmentsByShard = {}
         for plan in plans:
             for shard, fragments in plan.parts.items():
                 parts.setdefault(shard, []).extend(fragments)
         begun = self.statements.clock_us()
         try:
-            answers = {shard: iter(each) for shard, each in (await self.run(parts) if parts else {}).items()}
+            answers = {
+                shard: iter(each) for shard, each in (await self.run(parts, at_snapshot) if parts else {}).items()
+            }
         except TooLarge as error:
             is_size = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
             raise (too_many_rows([each.table for each in plans]) if is_size else error) from None
@@ -224,7 +238,15 @@ class ShardReads:
         )
 
     async def check(self, checks: Sequence[ConstraintCheck]) -> None:
-        """Raises ConstraintViolation unless all checks hold."""
+        """Raises ConstraintViolation unless all checks hold for the latest rows."""
+        if isinstance(self.access, LockingAccess):
+            self._rounds = LatestAccess(self.access)
+        try:
+            await self._check(checks)
+        finally:
+            self._rounds = self.access
+
+    async def _check(self, checks: Sequence[ConstraintCheck]) -> None:
         pending = [self._routed(each) for each in checks]
         while pending:
             steps, size = [], 0

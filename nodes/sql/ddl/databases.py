@@ -100,7 +100,10 @@ class DatabasePlanner:
         if command.action == SET:
             values = {**dict(old.settings), command.setting: command.value} if command.setting else {}
             return replace(old, settings=tuple([(name, text) for name, text in values.items() if text is not None]))
-        new = _with_options(old, command.options, _ALTERABLE)
+        options = dict(command.options)
+        if self._request.is_restore and "allow_connections" in options:  # a script of 0.4.0 names no level
+            old = replace(old, reads_committed=options.pop("read_committed", "") == "true")
+        new = _with_options(old, options, _ALTERABLE)
         if command.name == "template0" and new.allows_connections:
             raise NotSupported("connections to template0: change template1, or a template of your own")
         if command.name == self._request.context.database and not new.allows_connections:
@@ -119,7 +122,9 @@ class DatabasePlanner:
             if namespace_of(each.name) == detail.namespace and not is_own:
                 message = f"the database {old.short_name} has another locale, and already has the {each.kind}"
                 raise BadRequest(f"{message} {each.local_name}; it stays as it is", sqlstate="55000")
-        plan = self._change([database_entry(old.short_name, replace(detail, locale=locale), old)])
+        # A new cluster gets both defaults here. A restore then sets the level that its backup has.
+        detail = replace(detail, locale=locale, reads_committed=locale == DEFAULT_LOCALE)
+        plan = self._change([database_entry(old.short_name, detail, old)])
         lock_namespace(plan.commit, detail.namespace)
         return plan
 
@@ -159,7 +164,7 @@ class DatabasePlanner:
             self._require_member(
                 template.privileges.owner, f'permission denied to copy database "{template.short_name}"'
             )
-        detail = DatabaseDef(new_namespace(name, entries.version + 1), _locale(template, options))
+        detail = DatabaseDef(new_namespace(name, entries.version + 1), _locale(template, options), reads_committed=True)
         new = database_entry(name, _with_options(detail, options, {"template", *_ALTERABLE, *_LOCALE, *_FIXED}))
         new = replace(new, privileges=Privileges(self._new_owner(), defaults=template.privileges.defaults))
         self._refuse_existing(name)

@@ -122,13 +122,14 @@ class NestedPlanner(GatherPlanner):
             scan.equal = [widened for each in scan.equal if (widened := self._with_written(scans, each))]
             scan.planning = planning
         if len(scans) == 1 and _is_lookup(scans[0]) and not planning:
-            kind = scans[0].table, scans[0].writes, scans[0].row_mode, *[each.compared for each in scans[0].equal]
+            (scan,) = scans
+            kind = scan.table, scan.writes, scan.row_mode, scan.has_row_mark, *[each.compared for each in scan.equal]
             self._lookups.setdefault(kind, []).extend(scans if self._is_new(scans) else ())
         elif self._is_new(scans):
             self._append(scans, collector.covered)
 
     def add_table(self, table: int, locks: bool = False) -> None:
-        if self._is_new(scans := [Scan(table, writes=locks or table in self.operations)]):
+        if self._is_new(scans := [Scan(table, writes=locks or table in self.operations, has_row_mark=locks)]):
             self._append(scans, set())
 
     def finish(self) -> None:

@@ -46,6 +46,7 @@ class ReadContext(msgspec.Struct, array_like=True, frozen=True):
     peeks: bool = False  # see `RowLocks`
     max_rows: int = 0  # a fragment without a limit stops after one more row than this, unless it is 0
     row_mode: str = ""  # KS or NX, if a row needs less than S or X
+    at_snapshot: bool = False  # a statement that locks other rows reads these without locks
 
     @property
     def mode(self) -> str:

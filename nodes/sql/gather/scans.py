@@ -174,6 +174,7 @@ class ScanCollector:
         scan.row_mode = "NX" if scan.writes and KINDS[self.statement["commandType"]] != "delete" else ""
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == at and mark["strength"] != "0":
+                scan.has_row_mark = True
                 scan.row_mode = "NX" if int(mark["strength"]) == FOR_NO_KEY_UPDATE else ""
                 scan.writes, scan.wait = (
                     scan.writes or int(mark["strength"]) >= FOR_NO_KEY_UPDATE,

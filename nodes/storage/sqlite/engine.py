@@ -24,6 +24,7 @@ import msgspec
 
 from nodes.core.engine import Digest, Evaluation, SpillInfo, TableRange, Watermarks
 from nodes.sql.schema import (
+    TABLE,
     UNCOMMITTED,
     Change,
     Ddl,
@@ -42,6 +43,7 @@ from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.feed import ChangeScanner
 from nodes.storage.sqlite.images import PreUpdate, install, net_images, stage
+from nodes.storage.sqlite.layout import COMMITTED
 from nodes.storage.sqlite.store import SqliteStore
 from nodes.storage.sqlite.tables import (
     CATALOG_DDL,
@@ -55,6 +57,7 @@ from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, St
 
 MAX_IMAGES = 10_000
 SMALL_TABLE_ROWS = 200
+MAX_COMPARED_VERSIONS = 1_000  # of one key prefix, on the event loop
 MAX_DIRTY_ROWS = 256  # rows; each may touch a few of the thousand pages that the cache holds
 
 _ENGINE_TABLES = """
@@ -134,6 +137,38 @@ class SqliteEngine(SqliteStore):
         if ts < self._watermarks.horizon and not self._tables.defined_at(table):
             raise SnapshotTooOld(f"the snapshot at {ts} is too old: its table is no longer kept; read at a later time")
         return self._tables.check_version(table, version, ts)
+
+    # -- changes since a snapshot
+    def read_timestamp(self, table: int, ts: int) -> int:
+        try:
+            return spills.read_timestamp(self._main, table, ts)
+        except STORAGE_ERRORS as error:
+            raise storage_error(error, self.path) from error
+
+    def last_change(self, table: int) -> int:
+        definition = self.table(table)
+        if definition is None or not self._tables.is_materialized(table):
+            return 0
+        found = self._main.read(f"SELECT max(_end) FROM {definition.physical}__history")
+        if definition.kind == TABLE:  # the others have no index of `_ts`
+            found += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
+        return max([int(ts or 0) for (ts,) in found])
+
+    def has_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool | None:
+        if not self._tables.is_materialized(table):
+            return False
+        definition = self._tables.layouts[table].table
+        columns = [definition.columns[at].sql for at in definition.primary_key[: len(prefix)]]
+        condition = " AND ".join([f"{column} = ?{number}" for number, column in enumerate(columns, 2)]) or "1"
+        begun = f"SELECT _ts > ?1 AS differs FROM {definition.physical} WHERE {condition}"
+        ended = f"SELECT _ts <= ?1 AND _end > ?1 FROM {definition.physical}__history WHERE {condition}"
+        if len(prefix) == len(definition.primary_key):  # a hot row has a long history
+            ended = f"SELECT * FROM ({ended} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1)"
+        sql = f"SELECT max(differs), count(*) FROM ({begun} UNION ALL {ended} LIMIT {MAX_COMPARED_VERSIONS})"
+        ((differs, count),) = self._main.read(sql, (ts, *prefix))
+        if not differs and count == MAX_COMPARED_VERSIONS:
+            return None
+        return bool(differs)
 
     # -- apply
     def commit(self) -> None:

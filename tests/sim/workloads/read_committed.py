@@ -8,44 +8,28 @@ serializable transaction reads the same twice. No transaction ends in a deadlock
 
 from __future__ import annotations
 
-import random
 from collections import Counter
-from collections.abc import Generator
 from contextlib import closing
-from typing import Any
 
 from tests.sim.checks.reference_model import require
-from tests.sim.env.timeline import MS, SECOND
-from tests.sim.scripting import SqlClient, SqlTransaction
-from tests.sim.simulation import Simulation
-from tests.sim.workloads.operations import as_received
-from txstore.errors import DID_NOT_HAPPEN, StoreError
+from tests.sim.scripting import SqlTransaction
+from tests.sim.workloads.scripted import Failed, Script, ScriptedWorkload
 from txstore.protocol.messages import COMMIT, ROLLBACK
+from txstore.protocol.requests import Isolation
 
 INVARIANT = "read committed"
-CLIENTS = 4
 SEARCHES = (
     "UPDATE child SET n = n + 1 WHERE parent = {} RETURNING id",
     "UPDATE child SET n = n + 1 WHERE parent + 0 = {} RETURNING id",
     "UPDATE child SET n = n + 1 WHERE id IN (SELECT id FROM child WHERE parent = {}) RETURNING id",
 )
 
-Script = Generator[None, None, Any]  # it yields whenever it waits
 
-
-class _Failed(Exception):
-    """The transaction has ended with an error. It `may_have_committed` if that left its outcome unknown."""
-
-    def __init__(self, error: StoreError) -> None:
-        self.may_have_committed = error.info.outcome != DID_NOT_HAPPEN
-
-
-class ReadCommittedWorkload(SqlClient):
-    """Each client runs `rounds` transactions. With `pauses`, nodes stop for long enough to lose their leaderships."""
+class ReadCommittedWorkload(ScriptedWorkload):
+    invariant = INVARIANT
 
     def __init__(self, seed: int, rounds: int, pauses: bool) -> None:
-        super().__init__(Simulation(seed, "calm"))
-        self._rng, self._rounds, self._pauses = random.Random(seed), rounds, pauses
+        super().__init__(seed, rounds, pauses)
         self._pairs = 0
         self._settled: list[set[int]] = [set(), set()]  # the acknowledged children of each parent that never move
         self._counted, self._maybe_counted = Counter[int](), Counter[int]()
@@ -56,12 +40,7 @@ class ReadCommittedWorkload(SqlClient):
             self.query("CREATE TABLE child (id INT PRIMARY KEY, parent INT, n INT)")
             self.query("CREATE INDEX ON child (parent)")
             self.query("INSERT INTO child VALUES (0, 0, 0), (1, 0, 0)")  # this pair moves
-            clients = [self._client() for _ in range(CLIENTS)]
-            while clients := [each for each in clients if next(each, True) is None]:
-                if self._pauses and self._rng.random() < 0.001:
-                    cluster.pause(self._rng.choice(list(cluster.nodes)), self._rng.randint(0, 2 * SECOND))
-                cluster.run(MS)
-            cluster.run(10 * SECOND if self._pauses else 0)
+            self._run_clients()
             for id, n in self.query("SELECT id, n FROM child").results[0].rows:
                 counts = self._counted[id], self._counted[id] + self._maybe_counted[id]
                 require(counts[0] <= n <= counts[1], INVARIANT, f"the child {id} has {n} counts instead of {counts}")
@@ -70,10 +49,14 @@ class ReadCommittedWorkload(SqlClient):
         for _ in range(self._rounds):
             script = self._rng.choice((self._add_and_count,) * 4 + (self._move, self._read_twice))
             driver = self._rng.choice(self.simulation.cluster.drivers())
-            txn = SqlTransaction(self.simulation, driver, is_read_committed=script != self._read_twice)
+            txn = SqlTransaction(
+                self.simulation,
+                driver,
+                Isolation.SERIALIZABLE if script == self._read_twice else Isolation.READ_COMMITTED,
+            )
             try:
                 yield from script(txn, self._rng.randrange(2))
-            except _Failed:
+            except Failed:
                 txn.send(ROLLBACK)
 
     def _add_and_count(self, txn: SqlTransaction, parent: int) -> Script:
@@ -88,7 +71,7 @@ class ReadCommittedWorkload(SqlClient):
         txn.send(COMMIT)
         try:
             yield from self._response(txn)
-        except _Failed as failure:
+        except Failed as failure:
             self._maybe_counted.update(found if failure.may_have_committed else ())
             raise
         self._counted.update(found)
@@ -105,18 +88,3 @@ class ReadCommittedWorkload(SqlClient):
         txn.send(COMMIT)
         yield from self._response(txn)
         require(first == second, INVARIANT, f"a serializable transaction has read {first} and then {second}")
-
-    def _rows(self, txn: SqlTransaction, sql: str) -> Script:
-        for _ in range(self._rng.randrange(10)):
-            yield
-        txn.start(sql)
-        return as_received((yield from self._response(txn)))[0].rows
-
-    def _response(self, txn: SqlTransaction) -> Script:
-        while not txn.responses:
-            yield
-        response = txn.responses.pop()
-        if isinstance(response, StoreError):
-            require(self._pauses and response.info.sqlstate != "40P01", INVARIANT, f"it failed with {response!r}")
-            raise _Failed(response)
-        return response

@@ -16,6 +16,7 @@ from txstore.protocol.requests import (
     MAX_TIMEOUT_MS,
     TRIGRAM_THRESHOLDS,
     DatabaseInfo,
+    Isolation,
     StatementContext,
     TimeSettings,
 )
@@ -34,7 +35,7 @@ SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
 ISOLATION, DEFAULT_ISOLATION = "transaction_isolation", "default_transaction_isolation"
 DEFERRABLE = "transaction_deferrable"
-ISOLATION_LEVELS = ("serializable", "repeatable read", "read committed", "read uncommitted")
+ISOLATION_LEVELS = {level.value: level for level in Isolation} | {"read uncommitted": Isolation.READ_COMMITTED}
 IDLE_IN_TRANSACTION, IDLE_SESSION = "idle_in_transaction_session_timeout", "idle_session_timeout"
 LOCK_TIMEOUT, TRANSACTION_TIMEOUT = "lock_timeout", "transaction_timeout"
 REPORTED = (
@@ -159,7 +160,7 @@ _SETTABLE: dict[str, tuple[str, Validator]] = {
     "bytea_output": _fixed_value("hex", "hex"),
     "client_encoding": ("UTF8", encodings.canonical),
     "datestyle": ("ISO, MDY", str),
-    **dict.fromkeys((ISOLATION, DEFAULT_ISOLATION), ("serializable", _one_of(ISOLATION_LEVELS))),
+    **dict.fromkeys((ISOLATION, DEFAULT_ISOLATION), ("serializable", _one_of(tuple(ISOLATION_LEVELS)))),
     "intervalstyle": ("postgres", _one_of(_INTERVAL_STYLES)),
     "standard_conforming_strings": _fixed_value("on", "on|true"),
     "timezone": ("UTC", zones.canonical),

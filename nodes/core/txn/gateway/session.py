@@ -35,6 +35,7 @@ from nodes.core.txn.messages import (
     Refused,
     StepResponse,
     WaitEdge,
+    is_concurrent_update,
 )
 from nodes.sql.schema import Fragment, ShardRows
 from txstore.errors import ErrorInfo
@@ -153,6 +154,8 @@ class TxnSession:
         for retired in [response.shard for response in responses if not response.incarnation]:
             del self.shards[retired], self.statement_shards[retired]
         failed = [response for response in responses if response.error is not None or response.version >= 0]
+        # An outdated row may have caused the errors of other shards, such as a duplicate in an index.
+        failed.sort(key=lambda response: not is_concurrent_update(response.error))
         callback(
             {} if failed else {response.shard: response.rows for response in responses}, failed[0] if failed else None
         )

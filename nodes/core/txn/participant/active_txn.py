@@ -67,7 +67,7 @@ class ActiveTxn:
         "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
         "waits_since", "write_sets", "is_interactive", "is_woundable", "statement", "awaited", "prepares", "probes",
-        "lacks_new_ids",
+        "lacks_new_ids", "last_commits",
     )  # fmt: skip
 
     def __init__(self, message: Execute, now: int, incarnation: int = 0) -> None:
@@ -87,6 +87,7 @@ class ActiveTxn:
             NO_WRITE_SETS  # the changes after each step that a rollback may return to
         )
         self.staged: Sequence[Image] = ()  # the images that the current step builds on
+        self.last_commits: dict[int, int] = {}  # the last change of each table before its first spill there
         self.begin(message, now)
         self.rows: list[ShardRows] = []
         self.images: list[Image] = []

@@ -18,8 +18,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from msgspec.structs import replace
-
 from nodes.core import limits
 from nodes.core.engine import Evaluation, StoreBlocked
 from nodes.core.host import GATEWAY, Host
@@ -57,7 +55,7 @@ from nodes.core.txn.messages import (
     Voted,
     Wound,
 )
-from nodes.core.txn.participant import lock_planning
+from nodes.core.txn.participant import lock_planning, snapshot_isolation
 from nodes.core.txn.participant.active_txn import (
     ABORTING,
     APPENDED,
@@ -227,7 +225,7 @@ class Participant:
             self._granted.extend(self.locks.unreserve(active.priority))
 
     def _must_not_wait(self, active: ActiveTxn) -> bool:
-        """Under READ COMMITTED, a search waits neither for a range nor for a row that is not committed."""
+        """Below SERIALIZABLE, a search by key does not wait for a row that is not committed."""
         return active.probes and not lock_planning.names_stored_rows(self.state, active)
 
     def wait(self, active: ActiveTxn) -> None:
@@ -334,6 +332,7 @@ class Participant:
 
     def release_statement(self, txn: bytes) -> None:
         if self.restartable_statement(txn):
+            self.active[txn].last_commits.clear()  # its spills are undone, and others may write these tables again
             self._granted.extend(self.locks.roll_back(txn))
 
     def on_skip_queue(self, message: SkipQueue) -> None:
@@ -593,7 +592,11 @@ class StatementRunner:
     def _run(self, active: ActiveTxn, fragments: Sequence[Fragment], callback: Callable[[Evaluation], None]) -> None:
         staged = active.staged
         if fragments and fragments[0].read_ts:
-            fragments = [_at_snapshot(each, self._participant.locks.held_by(active.txn)) for each in fragments]
+            try:
+                fragments = [snapshot_isolation.at_snapshot(self._state, active, each) for each in fragments]
+            except StoreError as error:
+                callback(Evaluation([], [], error.info))
+                return
         if staged:  # restoring the images of other tables would cost more than the statement
             staged = _images_of(fragments, staged)
             callback = partial(_with_other_images, active.staged, staged, callback)
@@ -636,6 +639,8 @@ class StatementRunner:
     def _on_evaluated(self, active: ActiveTxn, evaluation: Evaluation, row_locks: LockList) -> None:
         participant = self._participant
         error = evaluation.error or self._check_limits(active, evaluation)
+        if active.finish == KEEP_OPEN:
+            error = snapshot_isolation.check_step(self._state, active, has_failed=error is not None) or error
         self._host.trace_event(
             trace_events.EVALUATED, active.txn, (len(evaluation.images), error.message if error else "")
         )
@@ -664,18 +669,6 @@ class StatementRunner:
         return limits.check_limits((), evaluation.rows) or self._participant.spiller.check_limits(
             active, evaluation.images
         )
-
-
-def _at_snapshot(fragment: Fragment, held: Mapping[Resource, int]) -> Fragment:
-    """Makes a READ COMMITTED fragment read its snapshot. The transaction's own rows are part of that, because they keep
-    the timestamps of the versions that they replace. Its spills do not, but then nobody else can change the table."""
-    if held.get((fragment.tables[0][0], b"")) == X:
-        return fragment
-    shift = len(fragment.snapshot_sql) - len(fragment.sql)
-    condition = fragment.condition[0] + shift, fragment.condition[1] + shift
-    return replace(
-        fragment, sql=fragment.snapshot_sql, params=[*fragment.params, fragment.read_ts], condition=condition
-    )
 
 
 def _images_of(fragments: Sequence[Fragment], images: Sequence[Image]) -> list[Image]:

@@ -36,7 +36,10 @@ def planned_locks(fragments: Sequence[Fragment], held: Mapping[Resource, int]) -
     for fragment in fragments:
         if fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED:
             continue  # SKIP LOCKED never waits for a lock
-        for lock in [] if fragment.read_ts else fragment.locks:
+        locks = fragment.locks
+        if fragment.read_ts:  # it only keeps its tables from being changed
+            locks = [Lock(lock.table, b"", "IS") for lock in locks if not lock.key]
+        for lock in locks:
             if held and held.get((lock.table, b"")) == X:
                 continue
             resource = (lock.table, lock.key)
@@ -50,7 +53,7 @@ def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
     decides who waits, so it may be outdated."""
     if stale_version(state.engine, active) is not None:
         return False  # its keys may not fit the table
-    locks = {(lock.table, lock.key): lock for each in active.fragments for lock in each.locks if lock.mode[0] != "I"}
+    locks = {(lock.table, lock.key): lock for each in active.fragments for lock in each.locks if not lock.is_intention}
     if len(locks) > MAX_PROBED_ROWS:
         return False
     lookups = []

@@ -27,6 +27,7 @@ import msgspec
 
 from nodes.core.engine import Evaluation
 from nodes.core.locks import COARSE, IS, IX, MODES, LockTable, Resource, X
+from nodes.core.txn.participant import snapshot_isolation
 from nodes.core.txn.participant.active_txn import ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
 from nodes.sql import keys
@@ -175,6 +176,8 @@ class RowLocker:
                 error = ExpectationFailed.of_rows(fragment.expect_rows, len(returned), statement=fragment.statement)
                 return Evaluation([], [], error.info), []
             required = [one for row in returned for one in self._locks_for(fragment, rows, row)]
+            if (outdated := self._check_unchanged(active, fragment, required)) is not None:
+                return Evaluation([], [], outdated), []
             if rows.wait == WAIT:
                 blocking += required
             elif required and _skips(fragment) and not rows.peeks and self._lock_count(active) >= 2 * MAX_ROW_LOCKS:
@@ -183,6 +186,13 @@ class RowLocker:
                 return Evaluation([], [], self._not_available(active, fragment, required)), []
             found.rows[index] = ShardRows([row[: -rows.keys] for row in returned], len(returned))
         return found, blocking
+
+    def _check_unchanged(self, active: ActiveTxn, fragment: Fragment, required: LockList) -> ErrorInfo | None:
+        """SKIP LOCKED has no planned locks by which the end of the step could check its rows."""
+        if not fragment.unchanged_since or fragment.rows is None or fragment.rows.peeks:
+            return None
+        rows = [resource for resource, mode in required if mode not in (IS, IX)]
+        return snapshot_isolation.check_locked(self._state, active, fragment, rows)
 
     def _unlocked_rows(
         self, active: ActiveTxn, fragment: Fragment, rows: Sequence[list[object]], changed: set[Resource]

@@ -41,13 +41,14 @@ from nodes.core.txn.messages import (
     SnapshotRefused,
     SnapshotRows,
 )
+from nodes.core.txn.participant import snapshot_isolation
 from nodes.core.txn.participant.active_txn import APPENDED, TIMESTAMPING, LockList
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.state import ShardState
 from nodes.core.work import ReadRows
 from nodes.sql.schema import CATALOG_TABLE, Fragment
 from nodes.sql.time_budget import BudgetExceeded
-from txstore.errors import SnapshotTooOld, StoreError
+from txstore.errors import Conflict, SnapshotTooOld, StoreError
 
 NO_TIMESTAMP = 1 << 63  # exceeds every timestamp, so the read waits for all conflicting transactions in flight
 CATALOG_WAIT_TICKS = 200
@@ -274,7 +275,7 @@ class LocalReader:
         try:
             self.state.flush_for(message.fragments) if is_inline else self.state.flush()
             stale = self._stale_version(message.fragments, message.ts)
-        except (StoreBlocked, SnapshotTooOld) as error:
+        except (StoreBlocked, SnapshotTooOld, Conflict) as error:
             self._respond(message, None, error)
             return
         if stale is not None:
@@ -313,9 +314,12 @@ class LocalReader:
             return None
 
     def _stale_version(self, fragments: list[Fragment], ts: int) -> int | None:
-        """Returns the version (0: missing) of a table that does not fit the plan, or None. Raises SnapshotTooOld."""
+        """Returns the version (0: missing) of a table that does not fit the plan, or None. Raises SnapshotTooOld, or
+        Conflict for rows that are not `unchanged_since`."""
         engine = self.state.engine
         for fragment in fragments:
+            if fragment.unchanged_since:
+                snapshot_isolation.check_searched(self.state, fragment)
             if fragment.absent and self.state.may_have_any(fragment.absent, ts):
                 return 0
             for table, version in (*fragment.tables, *fragment.dependencies):

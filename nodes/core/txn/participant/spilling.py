@@ -21,7 +21,7 @@ from copy import copy
 from functools import partial
 
 from nodes.core import limits
-from nodes.core.engine import Engine
+from nodes.core.engine import Engine, StoreBlocked
 from nodes.core.host import Host
 from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Resource, X
 from nodes.core.txn.entries import Spill, UndoSpill, encode
@@ -105,7 +105,19 @@ class Spiller:
             callback()
             return
         active.write_sets[base_step] = WriteSet(spills + len(batches), active.staged)
+        for batch in batches:
+            for table in batch.ids if isinstance(batch, Change) else [batch[0].table]:
+                if table not in active.last_commits:
+                    active.last_commits[table] = self._last_commit(table)
         self._run_job(active, spills, batches, callback)
+
+    def _last_commit(self, table: int) -> int:
+        """Returns a timestamp from which on no commit has changed the table."""
+        try:
+            self._state.flush()
+            return self._state.engine.last_change(table)
+        except StoreBlocked:
+            return self._state.largest_ts
 
     def _run_job(self, active: ActiveTxn, spills: int, batches: list[Batch], callback: Callable[[], None]) -> None:
         def ready() -> None:

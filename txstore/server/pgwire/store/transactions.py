@@ -34,6 +34,7 @@ from txstore.protocol.requests import (
     LEFT_OUT,
     NOTICES,
     WRITES,
+    Isolation,
     PageRequest,
     RandomSeed,
     Reply,
@@ -402,12 +403,19 @@ class TransactionManager:
         statement.context, statement.may_spool = settings.context, True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = self._session_facts()
+        statement.isolation = self._level_of(command)
         if command.is_internal:
             statement.is_internal, statement.context = True, msgspec.structs.replace(settings.context, role="")
         if block is not None:
             statement.now_us = block.now_us
             statement.statement_us = clock_us() if block.is_explicit else block.now_us
         return statement
+
+    def _level_of(self, command: SqlCommand) -> Isolation:
+        """LOCK TABLE takes no snapshot, so that a transaction can have its tables before it does."""
+        if command.is_internal or command.tag == "LOCK":
+            return Isolation.SERIALIZABLE
+        return guc.ISOLATION_LEVELS[self.isolation]
 
     def _session_facts(self) -> str:
         """Returns `Statement.session`."""
@@ -519,7 +527,6 @@ class TransactionManager:
             await block.txn.savepoint(str(number))
             for each in waiting:
                 each.number = number
-        statement.is_read_committed = self._is_read_committed
         return await block.txn.submit([statement])
 
     def _configure(self, txn: AsyncTransaction) -> None:
@@ -544,7 +551,7 @@ class TransactionManager:
         an SQL server that has died, and those of a mere reader, whose locks would stop the writers."""
         await asyncio.sleep(pause_s)
         while self.block is not None and self.block.txn is not None:
-            if self._user.account.may_hold_locks or self._is_read_committed:
+            if self._user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value:
                 await self.block.txn.heartbeat()
             await asyncio.sleep(pause_s)
 
@@ -582,7 +589,7 @@ class TransactionManager:
 
     @property
     def _is_read_committed(self) -> bool:
-        return self.isolation in ("read committed", "read uncommitted")
+        return guc.ISOLATION_LEVELS[self.isolation] is Isolation.READ_COMMITTED
 
     def set_isolation(self, level: str) -> None:
         block = self.current_block()

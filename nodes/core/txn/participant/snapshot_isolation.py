@@ -1,0 +1,109 @@
+"""Lets a transaction read a snapshot together with its own writes, and finds the commits that this snapshot misses.
+
+READ COMMITTED and REPEATABLE READ search without locks. So the first updater wins: a fragment that is `unchanged_since`
+a snapshot fails if a later commit has changed what it locks (Berenson et al. 1995, section 4.2).
+
+A transaction's spills replace the stored versions. So it can read such a table only as it is now, which is its snapshot
+only if no other commit came between the snapshot and the first spill (`ActiveTxn.last_commits`).
+
+*Invariant*: a step compares versions while it holds their locks, so every commit that has changed them is applied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from nodes.core.locks import Resource
+from nodes.core.txn.messages import concurrent_update
+from nodes.core.txn.participant.active_txn import ActiveTxn
+from nodes.core.txn.participant.state import ShardState
+from nodes.sql import keys
+from nodes.sql.schema import CATALOG_TABLE, TABLE, Fragment
+from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
+
+
+def at_snapshot(state: ShardState, active: ActiveTxn, fragment: Fragment) -> Fragment:
+    """Makes a fragment read at its `read_ts`. The transaction's own rows are part of that snapshot, because they keep
+    the timestamps of the versions that they replace. Raises a StoreError if the snapshot cannot be read."""
+    if not fragment.tables:
+        return fragment
+    table, version = fragment.tables[0]
+    ts = state.engine.read_timestamp(table, fragment.read_ts)
+    if table in active.last_commits:
+        if active.last_commits[table] > ts:
+            raise concurrent_update()
+        return fragment
+    state.engine.check_version(table, version, fragment.read_ts)  # an index may be younger than the snapshot
+    shift = len(fragment.snapshot_sql) - len(fragment.sql)
+    condition = fragment.condition[0] + shift, fragment.condition[1] + shift
+    return replace(fragment, sql=fragment.snapshot_sql, params=[*fragment.params, ts], condition=condition)
+
+
+def check_step(state: ShardState, active: ActiveTxn, has_failed: bool) -> ErrorInfo | None:
+    """Returns the error of an evaluated step whose snapshot is outdated. That replaces any other error, which a newer
+    row may have caused. But a duplicate key stays a duplicate, whenever it was committed."""
+    for fragment in active.fragments:
+        is_checked = fragment.unchanged_since and not (has_failed and fragment.is_insert)
+        if is_checked and (error := check_locked(state, active, fragment, _searched(fragment))):
+            return error
+    return None
+
+
+def check_locked(
+    state: ShardState, active: ActiveTxn, fragment: Fragment, resources: Sequence[Resource]
+) -> ErrorInfo | None:
+    """Returns an error unless these rows or ranges of a fragment are as in its snapshot."""
+    try:
+        for table, prefixes in _by_table(resources).items():
+            if table in active.last_commits:
+                ts = state.engine.read_timestamp(table, fragment.unchanged_since)
+                has_changed = active.last_commits[table] > ts and not fragment.is_insert
+            else:  # a new entry of an index leads to a row, which the next step compares
+                has_changed = _has_changed(state, fragment, table, prefixes) is True
+            if has_changed:
+                return concurrent_update().info
+    except StoreError as error:
+        return error.info
+    return None
+
+
+def check_searched(state: ShardState, fragment: Fragment) -> None:
+    """Raises a StoreError unless the ranges of a snapshot read are certainly `unchanged_since` an earlier snapshot."""
+    for table, prefixes in _by_table(_searched(fragment)).items():
+        if _has_changed(state, fragment, table, prefixes) is not False:
+            raise concurrent_update()
+
+
+def _searched(fragment: Fragment) -> list[Resource]:
+    return [(lock.table, lock.key) for lock in fragment.locks if not lock.is_intention]
+
+
+def _by_table(resources: Sequence[Resource]) -> dict[int, list[bytes]]:
+    prefixes: dict[int, list[bytes]] = {}
+    for table, prefix in resources:
+        prefixes.setdefault(table, []).append(prefix)
+    return prefixes
+
+
+def _has_changed(state: ShardState, fragment: Fragment, table_id: int, prefixes: list[bytes]) -> bool | None:
+    """A large range counts as changed if its table has. Returns None for a large range of an index that has lost no
+    entry, but may have got some."""
+    engine = state.engine
+    table = engine.table(table_id)
+    if table is None or table_id == CATALOG_TABLE or not (table.kind == TABLE or table.is_stored_index):
+        return False
+    if fragment.unchanged_since < state.watermarks.horizon:
+        raise SnapshotTooOld("the statement's snapshot has expired; run its transaction again")
+    state.flush_for([replace(fragment, point=False, writes=False)])
+    ts = engine.read_timestamp(table_id, fragment.unchanged_since)
+    is_table_changed = engine.last_change(table_id) > ts
+    if not is_table_changed and table.kind == TABLE:
+        return False
+    key_types = [table.columns[at].type for at in table.primary_key]
+    for prefix in prefixes:
+        has_changed = engine.has_changed(table_id, keys.decode(key_types, prefix), ts)
+        if has_changed is not False:
+            return is_table_changed or has_changed
+    return False

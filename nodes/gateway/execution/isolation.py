@@ -1,0 +1,128 @@
+"""Decides how a statement of a transaction finds its rows (docs/architecture/5-shard-transactions.md).
+
+Below SERIALIZABLE, a statement locks only the rows that it changes or returns. Each way falls back to the next:
+
+    BY_KEY ── a key names no committed row ──> IN_SNAPSHOT ── too many rows or conflicts ──> UNDER_LOCKS
+
+If a row has changed since the snapshot, REPEATABLE READ fails. READ COMMITTED keeps its locks, and runs the statement
+again in a new snapshot. PostgreSQL evaluates only that row again, so it does not see the rest of the other commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from enum import Enum, auto
+from typing import TypeVar
+
+from nodes.core.txn.messages import is_concurrent_update
+from nodes.gateway.dispatch.reads import ReadRouter
+from nodes.gateway.execution.access import LockingAccess, SearchAbandoned, SnapshotAccess, TxnSnapshotAccess
+from nodes.sql.plan import BoundStatement, InlineUpdate
+from nodes.sql.schema import SKIP_LOCKED
+from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
+from txstore.protocol.requests import Isolation
+
+MAX_SNAPSHOTS = 16  # after this many outdated ones a statement locks its ranges, so that it cannot starve
+_SAVEPOINT = "snapshot".ljust(64)  # no client can use so long a name
+
+T = TypeVar("T")
+
+
+class Search(Enum):
+    BY_KEY = auto()  # it locks the keys that it names, and gives back those whose rows it does not need
+    IN_SNAPSHOT = auto()  # it reads without locks, and then locks the rows that it has chosen
+    UNDER_LOCKS = auto()  # it locks all that it searches
+
+
+def choose_search(level: Isolation, bounds: list[BoundStatement], abandoned: list[Search]) -> Search:
+    """The pages of a result are separate calls, which fit together only under locks."""
+    gathered = bounds[0].gathered
+    is_paged = gathered is not None and gathered.page is not None
+    if level is Isolation.SERIALIZABLE or is_paged or Search.IN_SNAPSHOT in abandoned:
+        return Search.UNDER_LOCKS
+    if len(bounds) == 1 and not abandoned and searches_by_key(bounds[0]):
+        return Search.BY_KEY
+    return Search.IN_SNAPSHOT
+
+
+def is_plain_query(bound: BoundStatement) -> bool:
+    """Returns whether a snapshot is all that it needs. A sequence needs the priority of the transaction."""
+    uses_sequences = bound.gathered is not None and bool(bound.gathered.plan.sequences)
+    return bound.reads_only and bound.constraints is None and not uses_sequences
+
+
+def searches_by_key(bound: BoundStatement) -> bool:
+    """Returns whether it searches, but locks no range."""
+    if bound.gathered is not None:
+        return isinstance(bound.gathered.plan.inline, InlineUpdate)
+    return has_pushed_search(bound) and all(
+        fragment.point or (fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED)
+        for fragment in bound.fragments.values()
+    )
+
+
+def has_pushed_search(bound: BoundStatement) -> bool:
+    return bound.kind != "insert" and any(fragment.tables for fragment in bound.fragments.values())
+
+
+def locks_pushed_range(bound: BoundStatement) -> bool:
+    return has_pushed_search(bound) and not searches_by_key(bound)
+
+
+def named_keys(bound: BoundStatement) -> int:
+    """Returns the number of keys that a search by key locks before it sees their rows."""
+    if bound.gathered is not None:
+        return 1
+    return sum([not lock.is_intention for fragment in bound.fragments.values() for lock in fragment.locks])
+
+
+class SnapshotSearch:
+    """Runs work that searches IN_SNAPSHOT for the transaction `access`, until the tick `deadline`."""
+
+    def __init__(self, reads: ReadRouter, access: LockingAccess, user: int, deadline: int) -> None:
+        self._reads = reads
+        self._access = access
+        self._user = user
+        self._deadline = deadline
+
+    def begin(self) -> SnapshotAccess:
+        """Returns the snapshot of the statement. Under READ COMMITTED, its first read chooses the timestamp."""
+        snapshot = SnapshotAccess(self._reads, self._user)
+        snapshot.ts = self._access.repeatable_ts
+        self._access.snapshot = snapshot
+        return snapshot
+
+    async def run(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
+        """Raises SearchAbandoned, or what `work` raises. It then leaves no writes behind."""
+        access = self._access
+        for _ in range(MAX_SNAPSHOTS):
+            searches = TxnSnapshotAccess(self.begin(), access)
+            try:
+                with access.atomic(_SAVEPOINT):
+                    if has_several_queries and not access.repeatable_ts:
+                        return await self._refreshed(work(searches), searches)
+                    return await work(searches)
+            except Conflict as error:
+                if access.repeatable_ts or not is_concurrent_update(error.info):
+                    raise
+            finally:
+                access.snapshot = None
+        raise SearchAbandoned
+
+    async def _refreshed(self, work: Awaitable[T], searches: TxnSnapshotAccess) -> T:
+        """In PostgreSQL, each query of a function has a new snapshot. So code may lock a row, and then expect to see
+        all that its last holder has written. One snapshot serves only if it is still valid under these locks."""
+        held_before = len(self._access.statement_locks)
+        try:
+            result = await work
+        except (BadRequest, ConstraintViolation) as error:
+            failure: StoreError = error
+        else:
+            await self._refresh(searches, held_before)
+            return result
+        await self._refresh(searches, held_before)
+        raise failure
+
+    async def _refresh(self, searches: TxnSnapshotAccess, held_before: int) -> None:
+        if len(self._access.statement_locks) > held_before:
+            await searches.refresh(SnapshotAccess(self._reads, self._user), self._deadline)
