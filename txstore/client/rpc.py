@@ -10,7 +10,7 @@ from collections.abc import Callable
 from txstore.client.environment import Backoff, Deadline
 from txstore.client.exchange import NotSent, Response, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
-from txstore.errors import OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol.messages import ErrorResponse, FromClient, TxnLookupRequest, TxnLookupResponse
 from txstore.protocol.requests import ABORTED, COMMITTED, TxnStatus
 
@@ -30,7 +30,8 @@ async def call_any_node(
         try:
             return await _try_each_node(channel, make_request, response_type, deadline)
         except StoreError as error:
-            if not error.info.retryable or not await backoff.pause(deadline.left()):
+            is_limited = isinstance(error, TooManyRequests)  # other work must end first, perhaps the caller's own
+            if is_limited or not error.info.retryable or not await backoff.pause(deadline.left()):
                 raise
 
 

@@ -63,6 +63,7 @@ class PageRequest(msgspec.Struct, array_like=True, frozen=True):
     after: bytes = b""
     shard: str = ""
     will_close: bool = False  # a spooled result stays after its last page, until the client deletes it
+    only_keeps: bool = False  # it wants no rows yet, and restarts the idle time of a spooled result
 
 
 END_OF_SHARD = b"\0"

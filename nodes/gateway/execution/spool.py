@@ -60,6 +60,8 @@ class Spool:
             self.delete(cursor.directory)
             return msgspec.msgpack.encode([])
         self.keep(cursor.directory, user, last_page)
+        if page.only_keeps:
+            return msgspec.msgpack.encode([])
         content: bytes = await self._statements.compute(ReadTempFile(cursor.file), user, deadline)
         if cursor.page == last_page and not page.will_close:
             self._expires_at[cursor.directory] = self._host.now + REPEAT_TICKS

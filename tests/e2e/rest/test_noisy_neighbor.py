@@ -132,7 +132,7 @@ def test_one_user_cannot_take_all_open_transactions(testbed: NoisyNeighborTestbe
             while len(responses) < len(testbed.cluster.node_ids) * MAX_OPEN_PER_NODE and all(
                 each.status == 201 for each in responses
             ):
-                responses += pool.map(begin, [greedy] * 8)  # few, because each refusal takes a whole timeout
+                responses += pool.map(begin, [greedy] * 8)
             response = begin(other)
         begun = [each.headers["location"] for each in responses if each.status == 201]
         list(pool.map(lambda path: greedy.request("POST", f"{path}/rollback"), begun))

@@ -12,7 +12,7 @@ from collections.abc import Collection
 import msgspec
 
 from txstore.protocol.requests import Column
-from txstore.server.pgwire.admin_client import ACTIVE, CANCEL, END, IDLE, LIST, Connection
+from txstore.server.pgwire.admin_client import ACTIVE, ANY_USER, CANCEL, END, IDLE, LIST, Connection
 from txstore.server.pgwire.errors import FatalError
 from txstore.server.pgwire.session import SqlSession
 from txstore.server.pgwire.wire import messages
@@ -40,7 +40,7 @@ def _run(command: str, sessions: Collection[SqlSession]) -> list[Connection]:
     action, _, id = command.partition(" ")
     if action not in (LIST, CANCEL, END):
         raise FatalError(f"this user may only send {LIST}, {CANCEL} and {END}", "42501")
-    chosen = [each for each in sessions if action == LIST or _id_of(each) == id]
+    chosen = [each for each in sessions if action == LIST or id in (_id_of(each), f"{ANY_USER}-{each.pid}")]
     found = [_describe(each) for each in chosen]
     for session in chosen:
         if action == CANCEL:

@@ -3,8 +3,10 @@
 *Invariant*: a server that hangs holds the log-in and the command for at most TIMEOUT_S each.
 """
 
+import asyncio
 import os
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import msgspec
 import psycopg
@@ -20,6 +22,11 @@ ADMIN_USER = "txstore admin"  # the name of a Django user cannot have a space
 LIST, CANCEL, END = "list", "cancel", "end"
 ACTIVE, IDLE = "active", "idle"
 TIMEOUT_S = 3
+ANY_USER = "*"  # in the id of a connection
+
+# Any user can keep the first threads busy, so administrators have their own.
+_USER_THREADS = ThreadPoolExecutor(4, "signals for users")
+_ADMIN_THREADS = ThreadPoolExecutor(4, "signals for administrators")
 
 
 class Connection(msgspec.Struct, frozen=True):
@@ -46,6 +53,12 @@ def admin_password() -> str:
     )
 
 
+def cancel_key(pid: int) -> bytes:
+    """Returns the BackendKeyData of a session. Every server can verify it, so it passes on no guessed key."""
+    secret = salted_hmac("txstore.cancel", str(pid), settings.DATA_DIR.hosts_key(), algorithm="sha256").digest()
+    return pid.to_bytes(4, "big") + secret[:4]
+
+
 def sql_servers() -> list[str]:
     return [url for url in store.servers() if not url.startswith("http")]
 
@@ -62,16 +75,21 @@ def send(server: str, action: str, id: str = "") -> list[Connection]:
     return msgspec.json.decode(answer, type=list[Connection])
 
 
-def send_by_pid(action: str, pid: int) -> bool:
-    """Returns whether any server has such a connection. Raises the error of a server that may have it."""
+async def signal(action: str, pid: int, user: str = ANY_USER, is_administrator: bool = False) -> bool:
+    """Cancels or ends the session `pid` on whichever server has it, if it belongs to the user with that id. Returns
+    whether one had it. Raises the error of a server that may have it."""
+    threads = _ADMIN_THREADS if is_administrator else _USER_THREADS
+    return await asyncio.get_running_loop().run_in_executor(threads, _send_to_all, action, f"{user}-{pid}")
+
+
+def _send_to_all(action: str, id: str) -> bool:
     if not (servers := sql_servers()):
         raise Unavailable("no session was stopped, because TXSTORE_SERVERS names no SQL server: set it for this one")
     failure = None
     for server in servers:
         try:
-            for connection in send(server, LIST):
-                if connection.pid == pid:
-                    return bool(send(server, action, connection.id))
+            if send(server, action, id):
+                return True
         except (Unavailable, OutcomeUnknown) as error:
             failure = error
     if failure is not None:

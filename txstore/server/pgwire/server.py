@@ -22,7 +22,7 @@ from txstore.protocol.requests import DatabaseInfo
 from txstore.server.accounts.lockout import normalize_address
 from txstore.server.config.data_dir import DataDirError
 from txstore.server.config.tls import ServerCertificate
-from txstore.server.pgwire import users
+from txstore.server.pgwire import admin_client, users
 from txstore.server.pgwire.activity import serve_admin
 from txstore.server.pgwire.admin_client import ADMIN_USER
 from txstore.server.pgwire.databases import Databases, apply_defaults
@@ -39,7 +39,7 @@ ROLE_CHECK_MS = 3_000
 MAX_CONNECTIONS, MAX_UNAUTHENTICATED = 4_000, 256
 LOGIN_TIMEOUT_S = 10.0
 DISCONNECT_GRACE_S = 1.0  # a statement may still end for this long after its client has gone
-NODE_CONNECTIONS = 512  # to each node
+NODE_CONNECTIONS = 2 * MAX_CONNECTIONS  # to each node: a session's statement must never wait for one, nor its heartbeat
 DISCOVERY_INTERVAL_S = 5.0  # for nodes that have joined or left
 SHUTDOWN_TIMEOUT_S = 3.0
 # The event loop waits this long for a thread that converts, after each of its system calls.
@@ -131,8 +131,7 @@ class PgwireServer:
             tls = self._certificate and self._certificate.read()
             parameters = await startup.negotiate(channel, tls, self._requires_tls)
             if isinstance(parameters, startup.CancelRequest):
-                if parameters.key in self._sessions:
-                    self._sessions[parameters.key].cancel()
+                await self._cancel(parameters.key)
                 return
             account = await startup.authenticate(channel, parameters, tls)
             if account.name == ADMIN_USER:
@@ -142,6 +141,15 @@ class PgwireServer:
             database = await self._databases.find(parameters.get("database") or account.name)
         self._unauthenticated.pop(channel, None)
         await self._run_session(channel, self._admit(account), database, startup.startup_settings(parameters))
+
+    async def _cancel(self, key: bytes) -> None:
+        """A load balancer may send the request to another server than that of its session."""
+        pid = int.from_bytes(key[:4], "big")
+        if key in self._sessions:
+            self._sessions[key].cancel()
+        elif secrets.compare_digest(key, admin_client.cancel_key(pid)):
+            with suppress(StoreError):  # the protocol has no answer
+                await admin_client.signal(admin_client.CANCEL, pid)
 
     async def _require_cluster(self) -> None:
         """Refuses sessions until the cluster has been bootstrapped."""
@@ -166,7 +174,7 @@ class PgwireServer:
         pid = 0
         while not pid or any(pid in other.sessions for other in self._users.values()):
             pid = secrets.randbelow(2**31)
-        key = pid.to_bytes(4, "big") + secrets.token_bytes(4)
+        key = admin_client.cancel_key(pid)
         number = next(self._session_numbers)
         session = SqlSession(
             user,

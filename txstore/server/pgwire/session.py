@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -363,7 +362,7 @@ async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> st
     number = int(pid) if pid.isdecimal() and len(pid) <= 10 else 0
     target = session.user.sessions.get(number)
     if target is None:
-        return "t" if await _signal_as_administrator(session, number, terminates) else "f"
+        return "t" if await _signal_on_any_server(session, number, terminates) else "f"
     if terminates:
         target.terminate("terminating connection due to administrator command")
         session.channel.check_termination()
@@ -373,14 +372,14 @@ async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> st
     return "t"
 
 
-async def _signal_as_administrator(session: SqlSession, pid: int, terminates: bool) -> bool:
-    """Reaches the sessions of all users on all SQL servers. It needs no worker, which that session may keep busy."""
+async def _signal_on_any_server(session: SqlSession, pid: int, terminates: bool) -> bool:
+    """An administrator reaches the sessions of all users. This needs no worker, which that session may keep busy."""
     await session.user.check_now()
-    if not session.user.account.is_superuser or session.settings.context.role:
-        session.transactions.warn("WARNING", "01000", f"you have no session {pid} on this SQL server")
-        return False
+    is_administrator = session.user.account.is_superuser and not session.settings.context.role
+    owner = admin_client.ANY_USER if is_administrator else str(session.user.account.id)
     action = admin_client.END if terminates else admin_client.CANCEL
-    is_found = await asyncio.to_thread(admin_client.send_by_pid, action, pid)
+    is_found = await admin_client.signal(action, pid, owner, is_administrator)
     if not is_found:
-        session.transactions.warn("WARNING", "01000", f"PID {pid} is not a PostgreSQL backend process")
+        reason = "is not a PostgreSQL backend process" if is_administrator else "is none of your sessions"
+        session.transactions.warn("WARNING", "01000", f"PID {pid} {reason}")
     return is_found

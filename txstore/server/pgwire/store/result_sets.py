@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from sys import getsizeof
@@ -36,6 +37,7 @@ COLUMN_BYTES = 250
 MAX_LOADED_BYTES = 128 << 20  # of a FETCH that the client suspends
 SCROLL_BYTES = 16 << 20  # a SCROLL cursor keeps about this much of its first rows
 BATCH_ROWS = 500
+KEEP_ALIVE_S = 0.5  # a client that takes longer for one page makes the nodes keep the others
 
 
 class LaterPage(NamedTuple):
@@ -62,6 +64,8 @@ class ResultSet:
         self._fetched, self._is_after_last = 0, False
         self.on_page: Callable[[], None] = lambda: None
         self.between_batches: Callable[[], None] = lambda: None
+        self.keep_alive: Callable[[], Awaitable[object]] | None = None
+        self._kept_at = 0.0
         self._set_rows([] if result is None else result.rows)
         self._cursor, self._next_page = b"" if result is None else result.next, next_page
         self._later_pages: list[LaterPage] = []
@@ -74,6 +78,11 @@ class ResultSet:
     @property
     def is_exhausted(self) -> bool:
         return self._at >= self.total and not self._cursor
+
+    @property
+    def cursor(self) -> bytes:
+        """Returns the nodes' cursor of the next page, or b""."""
+        return self._cursor
 
     @property
     def position(self) -> int:
@@ -115,6 +124,8 @@ class ResultSet:
         """Yields the next `max_rows` rows, or all."""
         left = max_rows or float("inf")
         while left and not self.is_exhausted:
+            if self.keep_alive is not None:
+                await self._keep_later_pages()
             if self._at >= self.total:
                 self._set_rows(await self._page())
                 self.on_page()
@@ -171,6 +182,7 @@ class ResultSet:
 
     async def _page_with(self, index: int) -> tuple[range, list[Row]]:
         """Returns the indexes and the rows of the page that has this row."""
+        await self._keep_later_pages()
         if index < len(self._rows):
             return range(len(self._rows)), self._rows
         if index not in self._later_indexes:
@@ -200,6 +212,13 @@ class ResultSet:
                     f"the rest of this FETCH has over {MAX_LOADED_BYTES >> 20} MiB: fetch fewer rows at once"
                 )
             self.on_page()
+
+    async def _keep_later_pages(self) -> None:
+        """A node deletes a result or a snapshot that nobody reads. An error shows when those pages are needed."""
+        is_due = time.monotonic() > self._kept_at + KEEP_ALIVE_S
+        if is_due and self.keep_alive is not None and (self._cursor or self._later_pages):
+            await self.keep_alive()
+            self._kept_at = time.monotonic()
 
     async def _page(self) -> list[Row]:
         assert self._next_page is not None, "a result with a cursor has more pages"

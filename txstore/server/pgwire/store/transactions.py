@@ -33,6 +33,7 @@ from txstore.protocol.effects import Effect
 from txstore.protocol.requests import (
     LEFT_OUT,
     NOTICES,
+    SPOOLED,
     WRITES,
     Isolation,
     PageRequest,
@@ -59,6 +60,7 @@ MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each 
 # A shard gives up a statement's wait for a lock this long after its client was told of the timeout.
 LOCK_WAIT_GRACE_MS = 200
 HEARTBEATS_PER_TIMEOUT = 5
+KEEP_ALIVE_TIMEOUT_MS = 1_000
 ROLLBACK_TIMEOUT_S = 2.0  # after that, the node's idle timeout ends the transaction
 _COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
 (_ANY_READ,) = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")
@@ -200,20 +202,35 @@ class TransactionManager:
             return self._rows_of(command, await self._with_effects(command, read, statement))
         if described and described.description.only_changes_session:  # that needs no transaction of the store
             return self._rows_of(command, await self._with_effects(command, partial(self._look_up, command), statement))
+        return await self._fetch_rows(block, command, statement)
+
+    async def _fetch_rows(self, block: TransactionBlock | None, command: SqlCommand, statement: Statement) -> ResultSet:
         if block is not None and not block.is_read_only:
+            scope = block
             self.write_count += command.kind == WRITE
             fetch = partial(self._run_in_transaction, block, command)
         else:
-            fetch = partial(self._run_one_shot, self._snapshot_scope(block), command)
+            scope = self._snapshot_scope(block)
+            fetch = partial(self._run_one_shot, scope, command)
         fetch = partial(self._with_effects, command, fetch)
         if (shard := self._settings[guc.SHARD]) and result_sets.may_read_tables(command):
-            return await result_sets.fetch_shard_rows(command, statement, fetch, shard)
-        rows = await result_sets.fetch_rows(
-            command, statement, fetch, partial(self._spool_reader, command.kind == WRITE and block is None)
-        )
+            rows = await result_sets.fetch_shard_rows(command, statement, fetch, shard)
+        else:
+            spool = partial(self._spool_reader, command.kind == WRITE and block is None)
+            rows = await result_sets.fetch_rows(command, statement, fetch, spool)
+        if rows.cursor:
+            rows.keep_alive = partial(self._keep_alive, scope.snapshot, rows.cursor)
         if command.kind == READ:  # a write may have committed already
             rows.between_batches = self.interrupts.check_for_interrupts
         return rows
+
+    async def _keep_alive(self, snapshot: int, cursor: bytes) -> None:
+        """Tells the nodes that the client still needs the rest of a result: its files, or its snapshot."""
+        statement = Statement("SELECT", is_internal=True)
+        if cursor.startswith(SPOOLED):
+            statement.page = PageRequest(1, cursor, only_keeps=True)
+        with suppress(StoreError):
+            await self.client().submit(Request([statement], KEEP_ALIVE_TIMEOUT_MS, True, as_of=str(snapshot or "")))
 
     async def _change_schema(self, block: TransactionBlock | None, command: SqlCommand, params: Params) -> ResultSet:
         if command.is_concurrent and self.has_begun:
