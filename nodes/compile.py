@@ -37,7 +37,8 @@ FOLDERS = (
 )  # fmt: skip
 SQL_MODULES = (
     "sql/binding.py", "sql/gather/changes.py", "sql/gather/indexes.py", "sql/gather/rows.py",
-    "sql/inline/evaluation.py", "sql/keys.py", "sql/prepare.py", "sql/values/text_format.py",
+    "sql/inline/evaluation.py", "sql/inline/operators.py", "sql/keys.py", "sql/literals.py",
+    "sql/prepare.py", "sql/values/text_format.py",
 )  # fmt: skip
 # The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or
 # inlined, which gives 5 % more transfers.

@@ -56,7 +56,6 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol import ids
-from txstore.protocol.applications import limit_of
 from txstore.protocol.classifier import DDL
 from txstore.protocol.effects import NEEDS_LOCK, NEXTVAL, SETVAL, compacted
 from txstore.protocol.messages import COMMIT, HEARTBEAT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
@@ -79,8 +78,8 @@ from txstore.protocol.requests import (
 MAX_SAVEPOINTS = 100
 CallResult = Reply | Results | StoreError
 Respond = Callable[[CallResult], None]
-MAX_OPEN = 1_000
-MAX_OPEN_PER_USER = 50  # user 0, a program that holds the cluster secret, has no limit of its own
+MAX_OPEN = 4_000  # as many as an SQL server has connections
+MAX_OPEN_PER_USER = 500  # user 0, a program that holds the cluster secret, has no limit of its own
 MAX_OUTCOMES = 1_000
 BEGIN_MS = 10_000
 
@@ -204,8 +203,11 @@ class InteractiveTxn:
 
     async def _run(self, statements: list[Statement], deadline: int) -> Results:
         gateway = self._registry.gateway
-        bounds = await gateway.statements.plan(statements, self._now_us, self.user, deadline, 0, self._access.catalog)
-        if statements[0].isolation is not Isolation.REPEATABLE_READ:
+        reads_latest = statements[0].isolation is not Isolation.REPEATABLE_READ
+        bounds = await gateway.statements.plan(
+            statements, self._now_us, self.user, deadline, 0, self._access.catalog, reads_latest
+        )
+        if reads_latest:
             return await self._run_planned(statements, bounds, deadline)
         if not self._repeatable_ts:
             await gateway.attempts.fetch_timestamp(deadline)
@@ -407,9 +409,11 @@ class InteractiveTxns:
             raise Unavailable(f"{node} is still copying the catalog; nothing happened")
         await self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))
         if len(self.open) >= MAX_OPEN:
-            raise Unavailable(f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened")
-        limit = limit_of(user, MAX_OPEN_PER_USER)
-        if user and not only_waits and self._open_count(user) >= limit:
+            raise TooManyRequests(
+                f"{node} holds {MAX_OPEN} interactive transactions, which is the limit; nothing happened"
+            )
+        limit = MAX_OPEN_PER_USER
+        if user and not only_waits and len(self.open) >= limit and self._open_count(user) >= limit:
             reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
             raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
         txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user)

@@ -191,7 +191,10 @@ class OneShotRequest:
         while True:
             now_us = self._host.clock_ms() * 1000
             if self._as_of is None:
-                self.bounds = await statements.plan(self.request.statements, now_us, self.user, self._deadline)
+                reads_latest = not self.request.max_staleness_ms and self._idempotency_key is None
+                self.bounds = await statements.plan(
+                    self.request.statements, now_us, self.user, self._deadline, reads_latest=reads_latest
+                )
             else:
                 catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
             try:

@@ -33,11 +33,14 @@ def check(
     # A view uses the privileges of its owner.
     has_views = any(each.kind == VIEW and each.privileges.owner != ADMIN for each in loaded)
     if role != ADMIN or has_views:
-        plan.grants = [(ROLES_ENTRY, database.roles.version)]
+        roles_entry = database.entries.table(ROLES_ENTRY)
+        plan.grants = [(ROLES_ENTRY, roles_entry.id if roles_entry else 0, database.roles.version)]
     if database.is_admin and not has_views:
         return
     owned = [each for each in loaded if each.kind in OWNED_KINDS]
-    plan.grants += [(each.name, each.version) for each in (*owned, database.public_schema, database.entries.database)]
+    plan.grants += [
+        (each.name, each.id, each.version) for each in (*owned, database.public_schema, database.entries.database)
+    ]
     try:
         _check_sequences(database, explain())
     except BadRequest as error:

@@ -46,7 +46,7 @@ from nodes.core.replicated_log import (
 from nodes.core.snapshot_transfer import RateLimit
 from nodes.core.txn.coordinator.state_machine import Coordinator
 from nodes.core.txn.entries import is_spill
-from nodes.core.txn.messages import ClosedTimestampResponse
+from nodes.core.txn.messages import ClosedTimestampResponse, ReadIndexResponse
 from nodes.core.txn.participant.state_machine import Shard
 from nodes.core.work import CorruptionDetected, Work, WorkCallback
 from nodes.environment import Environment, JournalWriter, Network
@@ -779,6 +779,19 @@ class Driver:
     def epoch_of(self, group: str) -> int:
         replica = self.groups.get(ids.group_code(group))
         return 0 if replica is None or replica.stopped else replica.log.epoch
+
+    def replica_states(self, shards: list[str], ts: int) -> ReadIndexResponse:
+        response = ReadIndexResponse(ts, {}, {})
+        for shard in shards:
+            replica = self.groups.get(ids.group_code(shard))
+            if replica is None or replica.stop_reason:
+                continue
+            response.epochs[shard] = replica.log.epoch
+            if replica.served_epoch and (state := cast(Shard, replica.machine).leader_state(ts)) is not None:
+                state.leader_epoch = replica.served_epoch
+                state.voters = replica.log.configuration.members.voters
+                response.leaders[shard] = state
+        return response
 
     def read_replica(self, shard: str, chosen: LogPosition, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         if self.applied_slot(shard) < 0:

@@ -49,13 +49,13 @@ _NATIVE_ARRAYS = frozenset([f"{name}[]" for name in types.NATIVE.values()])
 
 
 @lru_cache(maxsize=128)
-def _column_list(table: TableDef) -> str:
+def column_list(table: TableDef) -> str:
     return ", ".join([column.sql for column in table.columns])
 
 
 def snapshot_of(table: TableDef, ts_parameter: int) -> str:
     """Returns a subquery for the table as of the timestamp in parameter `?ts_parameter`."""
-    columns, ts = _column_list(table), f"?{ts_parameter}"
+    columns, ts = column_list(table), f"?{ts_parameter}"
     current = f"SELECT {columns} FROM {table.physical} WHERE _ts <= {ts}"
     history = f"SELECT {columns} FROM {table.physical}__history WHERE _ts <= {ts} AND _end > {ts}"
     return f"({current} UNION ALL {history})"
@@ -341,7 +341,7 @@ class InsertBinder:
 
 
 def insert_head(table: TableDef) -> str:
-    return f"INSERT INTO {table.physical} ({_column_list(table)}) VALUES "
+    return f"INSERT INTO {table.physical} ({column_list(table)}) VALUES "
 
 
 @lru_cache(maxsize=256)
@@ -363,6 +363,15 @@ def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
     return replace(plan, inline=replace(inline, count=count), sequences=[(each, count) for each, _ in plan.sequences])
 
 
+def _is_checked_first(plan: Plan) -> bool:
+    """Returns whether a user shard checks the plan before the statement can show or change anything."""
+    if plan.is_explained or plan.catalog >= 0 or any(id == CATALOG_TABLE for _, id, _ in plan.entries):
+        return False
+    if (gathered := plan.gathered) is None:
+        return plan.pushdown is not None and len(plan.entries) == 1
+    return bool(gathered.tables) and not (gathered.runs_code or gathered.has_effects or gathered.sets_sequences)
+
+
 class Binder:
     """Holds a plan together with everything that binding can compute in advance."""
 
@@ -372,6 +381,7 @@ class Binder:
         self.arguments = ParameterEncoder(plan.parameters, plan.names, plan.times.zone)
         self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
         self._merge = MergePlan(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
+        self._grants = plan.grants if _is_checked_first(plan) else []
         self.pushdown: SearchBinder | InsertBinder | None = None
         if isinstance(plan.pushdown, SearchPlan):
             self.pushdown = SearchBinder(plan, plan.pushdown, self._merge)
@@ -404,6 +414,7 @@ class Binder:
                 fragment.absent = plan.absent
             if bound.gathered is not None:
                 bound.gathered.absent = plan.absent
+        bound.grants = self._grants
         bound.zone = plan.times.zone
         bound.outline = plan.outline
         if plan.is_explained:

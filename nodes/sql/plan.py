@@ -184,8 +184,8 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
 MAX_INSERTED_ROWS = 50  # by an inline plan
 
 
-class InlineSelect(msgspec.Struct, array_like=True, tag="select"):
-    """The `query` runs over the gathered rows (nodes/sql/inline/evaluation.py)."""
+class InlineSelect(msgspec.Struct, array_like=True, tag="select", dict=True):
+    """The `query` runs over the rows that the plan's operators find (nodes/sql/inline/operators.py)."""
 
     query: ShardSql
     folded: ShardSql  # see `InlineUpdate`
@@ -323,7 +323,7 @@ class Plan(msgspec.Struct, array_like=True):
     database: list[tuple[str, int, int]] = []  # like `entries`, but no shard checks or locks it
     outline: str = ""  # see outline.py
     explain_format: str = "text"
-    grants: list[tuple[str, int]] = []  # the versions (0: absent) of further entries whose privileges it relies on
+    grants: list[tuple[str, int, int]] = []  # see `Fragment`
     denial: ErrorInfo | None = None  # its role may only have it described
 
 
@@ -366,6 +366,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()
     drawn: list[SequenceState] = []  # the states before the values that it has already taken from its sequences
     unused: dict[int, tuple[int, bool, int]] | None = None  # the `blocks` of a run that needed an advisory lock
+    grants: list[tuple[str, int, int]] = []  # see `Fragment`
 
 
 class BoundStatement(msgspec.Struct, array_like=True):
@@ -399,6 +400,13 @@ class BoundStatement(msgspec.Struct, array_like=True):
     explain_format: str = "text"
     drawn: dict[int, tuple[int, bool, int]] | None = None  # known after PostgreSQL has run it; see DRAWN in effects.py
     effects: list[Effect] = []  # known before its rows are written
+    grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
+
+    def have_shards_check_grants(self) -> None:
+        for fragment in self.fragments.values():
+            fragment.grants = self.grants
+        if self.gathered is not None:
+            self.gathered.grants = self.grants
 
     @property
     def is_direct(self) -> bool:

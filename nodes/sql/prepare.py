@@ -166,7 +166,7 @@ def _is_valid(binder: Binder, catalog: CatalogLookup) -> bool:
         entry = catalog.table(name)
         if id if entry is None else (entry.id, entry.version) != (id, version):  # a database may lack its entry
             return False
-    for name, version in binder.plan.grants:
+    for name, _, version in binder.plan.grants:
         entry = catalog.table(name)
         if (0 if entry is None else entry.version) != version:
             return False

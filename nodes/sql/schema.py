@@ -488,6 +488,8 @@ class Fragment(msgspec.Struct, array_like=True):
     needs_rows: bool = False  # on an empty table it does nothing and returns nothing, so a shard may skip it
     revocation: Revocation | None = None
     unchanged_since: int = 0  # it fails if a commit after this snapshot has changed a row that it locks
+    # The name, id and version (0: absent) of each entry that gives the role its privileges. These are not locked.
+    grants: list[tuple[str, int, int]] = []
 
     @property
     def is_insert(self) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property, partial
 from typing import Any
 from unittest.mock import patch
@@ -22,12 +22,20 @@ from tests.sim.env.cluster import NODES, SimCluster, SimProcess
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.workloads.operations import as_received
 from txstore.errors import StoreError
-from txstore.protocol import ids
+from txstore.protocol import ids, roles
 from txstore.protocol.messages import COMMIT, RUN, TxnRequest
 from txstore.protocol.requests import Request, Statement
 
 HOP = 1  # microseconds, so that no tick falls into a statement
+USER = 7  # has the role app
 Call = Callable[[Callable[[Any], None]], Any]
+
+
+def roles_sql(old_version: int = 0, is_member: bool = True) -> str:
+    """Returns the statement that sets the roles: app, and a group staff of which it may be a member."""
+    staff = roles.Role(roles.FIRST_USER + USER + 1, "staff")
+    app = roles.Role(roles.FIRST_USER + USER, "app", (staff.id,) if is_member else (), may_log_in=True)
+    return roles.system_statement(roles.SET_ROLES, (old_version, (*roles.BUILT_IN, app, staff)))
 
 
 class LockstepCluster(SimCluster):
@@ -52,6 +60,13 @@ class LockstepCluster(SimCluster):
         code = ids.group_code(group)
         self.network_faults.cut_logs |= {(*pair, code) for peer in NODES for pair in ((node, peer), (peer, node))}
         self.drivers()[node - 1].groups[code].tick = lambda clock_ms: None  # type: ignore[method-assign]
+
+    @contextmanager
+    def without_ticks(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for driver in self.drivers():
+                stack.enter_context(patch.object(driver, "tick", lambda: None))
+            yield
 
     def leader_of(self, group: str) -> Any:
         """Returns the replica that serves in the newest epoch, or None."""
@@ -115,14 +130,15 @@ def lockstep(*setup: str, nodes: int = 3, shards: int = 2, **constants: int) -> 
 class Client:
     """Uses the gateway of one node. `response` is the answer to the last call."""
 
-    def __init__(self, cluster: LockstepCluster, node: int) -> None:
+    def __init__(self, cluster: LockstepCluster, node: int, user: int = 0) -> None:
         self.cluster = cluster
+        self._user = user
         self.driver = cluster.drivers()[node - 1]
         self.response: Any = None
 
     def request(self, sql: str, *params: Any, needs_snapshot_ts: bool = False, timeout_ms: int = 300) -> Call:
         request = Request([Statement(sql, list(params))], timeout_ms, needs_snapshot_ts=needs_snapshot_ts)
-        return partial(self.driver.gateway.submit, request, 0, False, b"", lambda id: None)
+        return partial(self.driver.gateway.submit, request, self._user, False, b"", lambda id: None)
 
     def rows(self, sql: str, *params: Any, **options: Any) -> Any:
         """Returns the rows of a statement, or the code of its error."""
@@ -131,17 +147,17 @@ class Client:
 
     def rounds(self, sql: str, *params: Any, **options: Any) -> float:
         """Returns the round trips of a statement, which must succeed."""
-        return self._count(self.request(sql, *params, timeout_ms=5_000, **options))
+        return self.rounds_of(self.request(sql, *params, timeout_ms=5_000, **options))
 
     def txn_rounds(self, sql: str, *params: Any) -> list[float]:
         """Returns the round trips of BEGIN, of the statement, and of COMMIT."""
         interactive = self.driver.gateway.interactive
-        begin = self._count(partial(interactive.begin, 0, b""))
+        begin = self.rounds_of(partial(interactive.begin, 0, b""))
         id = self.response.id
         calls = TxnRequest(0, id, RUN, 0, [Statement(sql, list(params))]), TxnRequest(0, id, COMMIT, 0, [])
-        return [begin, *[self._count(partial(interactive.handle, each)) for each in calls]]
+        return [begin, *[self.rounds_of(partial(interactive.handle, each)) for each in calls]]
 
-    def _count(self, call: Call) -> float:
+    def rounds_of(self, call: Call) -> float:
         duration = self._run(call)
         assert not isinstance(self.response, StoreError), self.response
         return duration / (2 * HOP)

@@ -26,7 +26,7 @@ def ids_on(shard: int) -> list[int]:
 
 
 def begin(client: Client, *statements: str) -> str:
-    client._count(partial(client.driver.gateway.interactive.begin, 0, b""))
+    client.rounds_of(partial(client.driver.gateway.interactive.begin, 0, b""))
     id: str = client.response.id
     for sql in statements:
         assert not isinstance(call(client, id, RUN, sql), StoreError), client.response

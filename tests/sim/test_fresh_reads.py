@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import pytest
+
 from nodes.core.membership import Members
 from nodes.core.replicated_log import LogPosition
 from nodes.core.txn.messages import Outcome, ReadIndexResponse
+from nodes.sql.privileges import ROLES_ENTRY
 from tests.sim.env.timeline import MS
-from tests.sim.lockstep import Client, LockstepCluster, lockstep
+from tests.sim.lockstep import USER, Client, LockstepCluster, lockstep, roles_sql
 from txstore.protocol import ids
 
 BY_KEY = "SELECT balance FROM accounts WHERE id = $1"
@@ -114,3 +117,20 @@ def test_a_read_of_a_key_prefix_sees_a_row_in_the_write_buffer() -> None:
         client = Client(cluster, 1)
         client.rounds("INSERT INTO lines VALUES (1, 2)")
         assert client.rows("SELECT b FROM lines WHERE a = 1") == [[2]]
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_the_shards_refuse_a_revoked_role_whose_gateway_has_an_old_catalog(is_applied: bool) -> None:
+    with bank() as (cluster, account, _, _):
+        admin = Client(cluster, 1)
+        admin.rounds(roles_sql())
+        admin.rounds("GRANT ALL ON accounts TO staff")
+        app = Client(cluster, 2, USER)
+        for sql in BY_KEY, JOIN, DEPOSIT:
+            app.rounds(sql, account)
+        assert app.rounds(BY_KEY, account) == 1
+        cluster.isolate(2, "s0")
+        if not is_applied:
+            cluster.dropped = (Outcome,)
+        admin.rounds(roles_sql(admin.driver.catalog.table(ROLES_ENTRY).version, is_member=False))
+        assert [app.rows(sql, account) for sql in (BY_KEY, JOIN, DEPOSIT)] == [NO_ANSWER] * 3

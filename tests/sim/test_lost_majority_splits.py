@@ -60,7 +60,7 @@ class History:
             groups = client.driver.placement.all_members()
             assert [name for name in groups if name > "s0" and not groups[name].split] == shards
             for txn, state in zip(self.txns, states, strict=False):
-                client._count(partial(client.driver.gateway.rpc.txn_status, txn, True, 10_000))
+                client.rounds_of(partial(client.driver.gateway.rpc.txn_status, txn, True, 10_000))
                 assert client.response.state == state
             if has_all_logs:
                 assert [txn for txn in self.txns if ids.from_text(txn) in rebuilt.lost] == self.txns[kept:]
@@ -99,7 +99,7 @@ def test_a_node_that_has_missed_a_split_does_not_take_it_for_undone() -> None:
         client = Client(cluster, 1)
         client.rounds(f"UPDATE t SET n = 0 WHERE id = {ids_on(3)[0]}")
         forget_splits(client)
-        client._count(partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 10_000))
+        client.rounds_of(partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 10_000))
         assert client.response.state == COMMITTED
 
 
@@ -139,7 +139,9 @@ def test_a_parent_may_be_deleted_after_the_point_or_before_it(history: History) 
 
 @pytest.mark.long
 def test_the_balancer_keeps_its_settings(history: History) -> None:
-    history.client._count(partial(history.client.driver.gateway.rpc.placement, ChangeSettings({"split_bytes": 0}), 500))
+    history.client.rounds_of(
+        partial(history.client.driver.gateway.rpc.placement, ChangeSettings({"split_bytes": 0}), 500)
+    )
     history.write()
     with started_alone(*history.recover(), history.cluster) as cluster:
         assert cluster.drivers()[0].placement.membership.settings.split_bytes == 0

@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
+from tests.sim.family import ADD, SUM, Family
 from tests.sim.scripting import SqlTransaction
-from tests.sim.test_read_committed import ADD, SUM, Family
 from tests.sim.workloads.repeatable_read import RepeatableReadWorkload
 from tests.support.tiers import long
 from txstore.protocol.messages import ROLLBACK, ROLLBACK_TO, SAVEPOINT

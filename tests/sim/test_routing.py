@@ -68,11 +68,11 @@ def test_a_node_without_the_replica_names_the_leader() -> None:
 def test_a_wrong_guess_does_not_abort_an_open_transaction(wrong: int) -> None:
     with five_nodes() as (_, client):
         interactive = client.driver.gateway.interactive
-        client._count(lambda reply: interactive.begin(0, b"", reply))
+        client.rounds_of(lambda reply: interactive.begin(0, b"", reply))
         id = client.response.id
         for op, statements in ((RUN, [Statement(UPDATE)]), (RUN, [Statement(UPDATE)]), (COMMIT, [])):
             client.driver.on_leader_hint("s1", 2, wrong)
-            client._count(partial(interactive.handle, TxnRequest(0, id, op, 0, statements)))
+            client.rounds_of(partial(interactive.handle, TxnRequest(0, id, op, 0, statements)))
         assert client.rows(UPDATE) == [[3]]
 
 

@@ -8,7 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from nodes.core.snapshot_transfer import SnapshotChunk
-from nodes.core.txn.messages import ClosedTimestampRequest, Finished, ReadIndexRequest, TxnHeartbeat
+from nodes.core.txn.messages import ClosedTimestampRequest, Finished, TxnHeartbeat
 from nodes.core.txn.participant import spilling
 from nodes.gateway.dispatch.local_reads import LocalReads
 from nodes.gateway.dispatch.reads import LeaderRead
@@ -83,9 +83,8 @@ def test_a_retired_shard_vouches_for_no_timestamp_after_its_split() -> None:
         ts = leader.machine.state.split.ts
         with patch.object(leader, "send") as send:
             leader.receive(1, ClosedTimestampRequest(gateway=1, ts=ts + 1))
-            leader.receive(1, ReadIndexRequest(1, ts + 1, 0))
-            cluster.run_until(lambda: send.call_count == 2)
-        assert [each.args[2].ts for each in send.call_args_list] == [ts, ts]
+            cluster.run_until(lambda: send.called)
+        assert [send.call_args.args[2].ts, leader.machine.leader_state(ts + 1).ts] == [ts, ts]
 
 
 @pytest.mark.long

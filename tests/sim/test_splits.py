@@ -36,7 +36,7 @@ def test_children_have_the_rows_and_the_history_and_nothing_crosses_the_network(
         for shard in (7, 8, 4):
             assert [[row[0] for row in each] for each in stored(cluster, shard)] == [ids_on(shard)] * 2
         assert rows(client, TOTAL) == [[ROWS, SUM + ROWS]]
-        client._count(partial(client.driver.gateway.submit, past, 0, False, b"", lambda id: None))
+        client.rounds_of(partial(client.driver.gateway.submit, past, 0, False, b"", lambda id: None))
         assert client.response.results[0].rows == [[ROWS, SUM]]
         assert not any(kind is SnapshotChunk for _, kind in cluster.sent)
 
@@ -162,7 +162,7 @@ def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_delete
         client.rounds(update)
         status = partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 3_000)
         cluster.split("s1")
-        client._count(status)
+        client.rounds_of(status)
         assert client.response.state == COMMITTED
         assert not cluster.leader_of("s1").machine.is_expired
         cluster.run_until(lambda: cluster.leader_of("s1").machine.is_expired)
@@ -172,7 +172,7 @@ def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_delete
         )
         cluster.leader_of("s0").reconfigure(replace(members, membership=replace(members.membership, deleted=deleted)))
         cluster.run_until(lambda: not any("s1" in node.stores.live for node in cluster.nodes.values()))
-        client._count(status)
+        client.rounds_of(status)
         assert client.response.state == EXPIRED
         forget_splits(client)
         client.rounds(update)

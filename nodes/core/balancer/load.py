@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import Any
 
-from nodes.core.txn.messages import Decide, Execute, ReadIndexRequest, SequenceRequest, SnapshotRead
+from nodes.core.txn.messages import Decide, Execute, SequenceRequest, SnapshotRead
 
-REQUESTS: frozenset[type] = frozenset((Execute, SnapshotRead, ReadIndexRequest, SequenceRequest, Decide))
+REQUESTS: frozenset[type] = frozenset((Execute, SnapshotRead, SequenceRequest, Decide))
 SAMPLE_EVERY = 17  # a prime, so that the samples rarely follow the rhythm of an application
 SAMPLES_KEPT = 64
 

@@ -441,22 +441,31 @@ class ClosedTimestampResponse(msgspec.Struct, array_like=True, tag=26):
 
 
 class ReadIndexRequest(msgspec.Struct, array_like=True, tag=220):
-    """A gateway asks a shard's leader what its own replica needs for reads at `ts`. `epoch` is as in SnapshotRead."""
+    """A gateway has drawn `ts`, and asks another node's gateway about its replicas of the `shards`."""
 
-    gateway: int
     ts: int
-    epoch: int
+    shards: list[str]
 
 
-class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
+class LeaderState(msgspec.Struct, array_like=True):
     """States that the log up to the chosen entry (`slot`, `epoch`) contains all commits of the shard at or below `ts`,
-    except for writes under `locks`, which is None if they are too many. This stays true forever."""
+    except for writes under `locks`, which is None if they are too many. That is true, and stays so forever, if a
+    majority of the `voters` were still in the `leader_epoch` after `ts` had been drawn."""
 
-    shard: str
     ts: int
     slot: int
     epoch: int
     locks: list[tuple[int, bytes, int]] | None
+    leader_epoch: int = 0
+    voters: tuple[int, ...] = ()
+
+
+class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
+    """Has the current epoch of each replica, and the states of those that lead, by shard."""
+
+    ts: int
+    epochs: dict[str, int]
+    leaders: dict[str, LeaderState]
 
 
 class SequenceRequest(msgspec.Struct, array_like=True, tag=222):

@@ -10,6 +10,7 @@ import msgspec
 
 from nodes.constants import Constants
 from nodes.core.replicated_log import LogPosition
+from nodes.core.txn.messages import ReadIndexResponse
 from nodes.core.work import Work, WorkCallback
 from nodes.environment import Environment
 from nodes.recorders.activity import RequestCounters
@@ -56,6 +57,9 @@ class GatewayHost(Protocol):
 
     def epoch_of(self, group: str) -> int:
         """Returns the current epoch of the local replica, or 0 if there is none (see `Host.is_confirmed_by`)."""
+
+    def replica_states(self, shards: list[str], ts: int) -> ReadIndexResponse:
+        """Describes the running replicas of these shards. That wakes none of them."""
 
     def read_replica(self, shard: str, chosen: LogPosition, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
         """Reads the local replica at once. Returns None if it cannot apply `chosen` now, or the read fails."""

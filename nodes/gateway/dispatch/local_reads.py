@@ -1,7 +1,8 @@
-"""Serves the later rounds of a fresh snapshot from this node's replicas (docs/architecture/5-shard-transactions.md).
+"""Serves a fresh snapshot from this node's replicas (docs/architecture/5-shard-transactions.md).
 
-    fetch ts ─┬─> first round at its leaders ─────────────────────────────────┬─> later rounds, without a message
-              └─> ReadIndexRequest(ts) to each leader ──> (slot, write locks) ─┘
+    fetch ts ──> one ReadIndexRequest(ts) to each node ──> epochs, slots, write locks ──> all rounds, without a message
+
+The timestamp comes first. Each transaction that commits below it is then in flight or applied on all its shards.
 
 *Invariant*: a replica is read at `ts` only under a read index for `ts` or a later timestamp, when it has applied that
 slot, and if the read conflicts with none of those locks. In every other case the caller asks the leader.
@@ -15,18 +16,20 @@ from typing import NamedTuple
 
 import msgspec
 
+from nodes.core.host import GATEWAY
 from nodes.core.limits import may_run_inline
 from nodes.core.locks import CONFLICT, JOIN, MODES, Resource
 from nodes.core.replicated_log import LogPosition
-from nodes.core.txn.messages import ReadIndexRequest, ReadIndexResponse
+from nodes.core.txn.messages import LeaderState, ReadIndexRequest, ReadIndexResponse
 from nodes.gateway.base.host import GatewayHost
 from nodes.sql.schema import Fragment
 
 MAX_SHARDS = 16  # with more shards, most requests would concern shards that the statement never reads
+MAX_PAIRED_REPLICAS = 3  # among this many, the leader and the gateway are a majority
 
 
 class ReadIndex(NamedTuple):
-    """Holds a ReadIndexResponse."""
+    """Holds a LeaderState that a majority has confirmed."""
 
     ts: int
     chosen: LogPosition
@@ -41,6 +44,22 @@ class ReadIndex(NamedTuple):
         return False
 
 
+class _Barrier:
+    """Collects the answers for one timestamp. `missing` has the nodes that each open shard still waits for."""
+
+    def __init__(self) -> None:
+        self.missing: dict[str, list[int]] = {}
+        self.leaders: dict[str, LeaderState] = {}
+        self.epochs: dict[int, dict[str, int]] = {}  # by node
+
+    def confirmed(self, shard: str) -> LeaderState | None:
+        state = self.leaders.get(shard)
+        if state is None:
+            return None
+        agreeing = [node for node in state.voters if self.epochs.get(node, {}).get(shard) == state.leader_epoch]
+        return state if 2 * len(agreeing) > len(state.voters) else None
+
+
 class LocalReads:
     """Keeps the newest read index of each shard, which all statements share."""
 
@@ -48,11 +67,11 @@ class LocalReads:
         self._host = host
         self._indexes: dict[str, ReadIndex] = {}
         self._queued_ts = 0
-        self._requested: dict[str, int] = {}  # the newest unanswered timestamp of each shard, within this tick
-        self._waiting: dict[str, list[Callable[[], None]]] = {}
+        self._barriers: dict[int, _Barrier] = {}  # the open ones of this tick, by timestamp
+        self._waiting: dict[str, list[tuple[int, Callable[[], None]]]] = {}  # each with its timestamp
 
     def prefetch(self, ts: int) -> None:
-        """Requests read indexes for `ts`. All calls in one turn of the event loop share the messages."""
+        """Requests read indexes for `ts`. All reads that one answer of the oracle has begun share the messages."""
         if len(self._host.shards.live) > MAX_SHARDS:
             return
         if not self._queued_ts:
@@ -60,29 +79,76 @@ class LocalReads:
         self._queued_ts = max(self._queued_ts, ts)
 
     def _request(self) -> None:
-        host, ts = self._host, self._queued_ts
+        host = self._host
+        own = host.replica_states(list(host.shards.names), self._queued_ts)
         self._queued_ts = 0
-        for shard in [shard for shard in host.shards.names if host.applied_slot(shard) >= 0]:
-            if host.to_leader(shard, ReadIndexRequest(host.node, ts, host.epoch_of(shard))):
-                self._requested[shard] = ts
+        barrier = self._barriers[own.ts] = _Barrier()
+        asked: dict[int, list[str]] = {}
+        for shard in own.epochs:
+            barrier.missing[shard] = self._witnesses(shard)
+            for node in barrier.missing[shard]:
+                asked.setdefault(node, []).append(shard)
+        for node, shards in asked.items():
+            host.send(node, GATEWAY, ReadIndexRequest(own.ts, shards))
+        self.on_response(host.node, own)
+        self._resume([shard for shard in self._waiting if shard not in barrier.missing], own.ts)
 
-    def on_response(self, message: ReadIndexResponse) -> None:
-        shard = message.shard
-        if message.locks is not None and self._index_for(shard, message.ts) is None:
+    def _witnesses(self, shard: str) -> list[int]:
+        """Returns the other nodes whose answers can confirm the shard's leader."""
+        host = self._host
+        leader = host.leader_of(shard)
+        members = host.members_of(shard)
+        if leader != host.node and len(members) <= MAX_PAIRED_REPLICAS:
+            return [leader] if leader else []
+        return [node for node in members if node != host.node]
+
+    def on_request(self, sender: int, message: ReadIndexRequest) -> None:
+        self._host.send(sender, GATEWAY, self._host.replica_states(message.shards, message.ts))
+
+    def on_response(self, sender: int, message: ReadIndexResponse) -> None:
+        barrier = self._barriers.get(message.ts)
+        if barrier is None:
+            return
+        barrier.epochs[sender] = message.epochs
+        barrier.leaders.update(message.leaders)
+        settled = []
+        for shard, nodes in barrier.missing.items():
+            if sender in nodes:
+                nodes.remove(sender)
+            state = barrier.confirmed(shard)
+            if state is not None:
+                self._keep(shard, state)
+            if state is not None or not nodes:
+                settled.append(shard)
+        for shard in settled:
+            del barrier.missing[shard]
+        if not barrier.missing:
+            del self._barriers[message.ts]
+        self._resume(settled, message.ts)
+
+    def _keep(self, shard: str, state: LeaderState) -> None:
+        if state.locks is not None and self._index_for(shard, state.ts) is None:
             locks: dict[Resource, int] = {}
-            for table, key, mode in message.locks:
+            for table, key, mode in state.locks:
                 locks[table, key] = JOIN[locks.get((table, key), mode)][mode]
-            self._indexes[shard] = ReadIndex(message.ts, LogPosition(message.slot, message.epoch), locks)
-        if self._requested.get(shard) == message.ts:
-            del self._requested[shard]
-        for resume in self._waiting.pop(shard, []):
-            resume()
+            self._indexes[shard] = ReadIndex(state.ts, LogPosition(state.slot, state.epoch), locks)
+
+    def _resume(self, shards: list[str], settled_ts: int) -> None:
+        for shard in shards:
+            for ts, resume in self._waiting.pop(shard, []):
+                if ts <= settled_ts:
+                    resume()
+                else:
+                    self._waiting.setdefault(shard, []).append((ts, resume))
 
     def wait_for_index(self, shard: str, ts: int, resume: Callable[[], None]) -> bool:
         """Returns whether a read index for `ts` is on its way. If so, an answer within this tick calls `resume`."""
-        is_expected = self._requested.get(shard, 0) >= ts and self._index_for(shard, ts) is None
+        if self._index_for(shard, ts) is not None:
+            return False
+        barriers = [at for at, barrier in self._barriers.items() if shard in barrier.missing]
+        is_expected = max([self._queued_ts, *barriers]) >= ts
         if is_expected:
-            self._waiting.setdefault(shard, []).append(resume)
+            self._waiting.setdefault(shard, []).append((ts, resume))
         return is_expected
 
     def read(self, shard: str, fragments: list[Fragment], ts: int) -> msgspec.Raw | None:
@@ -98,5 +164,5 @@ class LocalReads:
 
     def tick(self) -> None:
         """Nothing is resent, because the waiting reads now ask the leaders."""
-        self._requested.clear()
+        self._barriers.clear()
         self._waiting.clear()

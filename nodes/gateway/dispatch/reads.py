@@ -2,7 +2,7 @@
 
 The timestamp is fresh from the oracle, or a past one that the oracle is known to have reached. Replicas serve a past
 timestamp if it is closed. Otherwise the leaders do, and after a leader change the read is resent at the same timestamp.
-A read of the LATEST rows needs no oracle, and the later rounds of a snapshot try this node's replicas (local_reads.py).
+A read of the LATEST rows needs no oracle, and a snapshot of several rounds tries this node's replicas (local_reads.py).
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from nodes.core.txn.messages import (
     STALE,
     CancelRead,
     ClosedTimestampResponse,
+    ReadIndexRequest,
     ReadIndexResponse,
     SnapshotRead,
     SnapshotRefused,
@@ -190,8 +191,13 @@ class LeaderRead:
 
     def _read_nearest(self, shard: str) -> None:
         """Reads the local replica if a read index allows that, and asks the leader otherwise."""
+        local = self._local if may_run_inline(self._parts[shard].fragments) else None
+        if local is None or not local.wait_for_index(shard, self._ts, partial(self._read_now, shard)):
+            self._read_now(shard)
+
+    def _read_now(self, shard: str) -> None:
         local, host = self._local, self._host
-        if self.is_done or (local and local.wait_for_index(shard, self._ts, partial(self._read_nearest, shard))):
+        if self.is_done:
             return
         rows = None if local is None else local.read(shard, self._parts[shard].fragments, self._ts)
         if rows is None:
@@ -252,7 +258,8 @@ class ReadRouter:
             SnapshotRows: self._on_rows,
             SnapshotRefused: self._on_refused,
             ClosedTimestampResponse: lambda sender, message: self._closed.on_closed(message),
-            ReadIndexResponse: lambda sender, message: self._local.on_response(message),
+            ReadIndexRequest: self._local.on_request,
+            ReadIndexResponse: self._local.on_response,
         }
 
     async def read(
@@ -278,6 +285,11 @@ class ReadRouter:
         if error is not None:
             raise error
         return ts, rows
+
+    def read_at_once(self, parts: Parts, ts: int) -> Rows:
+        """Returns the rows of those shards whose local replicas can serve `ts` now."""
+        found = {shard: self._local.read(shard, fragments, ts) for shard, fragments in parts.items()}
+        return {shard: rows for shard, rows in found.items() if rows is not None}
 
     async def find_shard(self, name: str, deadline: int) -> int:
         """Returns the number of a live or retired user shard that a client has named. Another node may have told it of

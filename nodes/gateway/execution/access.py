@@ -37,6 +37,7 @@ NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
 MAX_EVENT_BYTES, FIRED_BYTES = 64 << 20, 256 << 10
+MAX_ROUNDS_AT_ONCE = 8  # later rounds of a snapshot are messages, so that the driver can interrupt a long chain
 MAX_REFRESHED_RANGES = 1_000  # the event loop of a shard compares this many
 
 
@@ -100,6 +101,7 @@ class SnapshotAccess:
         self.effects: list[Effect] = []  # of its statements so far
         self.txn = b""  # see SnapshotRead
         self.shards: set[str] = set()
+        self._rounds = 0
         self._reads, self._user, self._as_of, self._staleness = reads, user, as_of, staleness
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
@@ -107,7 +109,11 @@ class SnapshotAccess:
         if self.ts:
             assert self.mode != LATEST, "the timestamp of the latest rows serves only one round"
             as_of, staleness = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None), None
-        self.ts, rows = await self._reads.read(parts, deadline, as_of, staleness, self._user, self.mode, self.txn)
+        self._rounds += 1
+        rows = self._reads.read_at_once(parts, self.ts) if 1 < self._rounds <= MAX_ROUNDS_AT_ONCE and self.ts else {}
+        if others := {shard: fragments for shard, fragments in parts.items() if shard not in rows}:
+            self.ts, more = await self._reads.read(others, deadline, as_of, staleness, self._user, self.mode, self.txn)
+            rows.update(more)
         self.shards.update(rows)
         for encoded in rows.values():
             self.bytes_read += len(encoded)
@@ -395,7 +401,6 @@ class TxnSnapshotAccess:
         self._snapshot = snapshot
         self._locking = locking
         self._searched: dict[str, set[tuple[int, bytes, str]]] = {}  # the locks that it has not taken, by shard
-        snapshot.txn = locking.session.txn
 
     @property
     def catalog(self) -> PrivateCatalog | None:

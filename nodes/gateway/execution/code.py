@@ -19,7 +19,7 @@ from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.access import NO_OP, LockingAccess, SearchAbandoned
 from nodes.gateway.execution.effects import extended
-from nodes.gateway.execution.gathering import GROWTH, MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
+from nodes.gateway.execution.gathering import MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
 from nodes.gateway.execution.shard_reads import Fetched
 from nodes.postgres.code import CodeResult, Discovery, EvaluateCode
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
@@ -36,6 +36,7 @@ from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, RANDOM_SEED, WRIT
 from txstore.protocol.roles import ADMIN
 
 FIRST_TIMEOUT_MS = 1_000
+TIMEOUT_GROWTH = 64
 MAX_NARROW_RUNS = 16  # that find new rows; later ones read whole tables
 MAX_FOOTPRINTS = 2_000
 SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more than its LIMIT
@@ -137,7 +138,7 @@ class CodeExecutor(SpillingExecutor):
             discovery.table_locks[run.table_lock.key] = await self._lock_table(run.table_lock)
             return True
         if run.has_timed_out:
-            discovery.timeout_ms = min(discovery.timeout_ms * GROWTH**2, MAX_TIMEOUT_MS)
+            discovery.timeout_ms = min(discovery.timeout_ms * TIMEOUT_GROWTH, MAX_TIMEOUT_MS)
             # The code may be trying a lock in a loop.
             discovery.table_locks = {key: True for key, is_granted in discovery.table_locks.items() if is_granted}
             self._forget_lock_errors()

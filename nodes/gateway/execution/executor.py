@@ -112,7 +112,7 @@ class Executor:
         gathered, access = bound.gathered, self._access
         entries = [] if gathered is None else [(id, version) for _, id, version in gathered.entries]
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
-        reads.absent = bound.absent
+        reads.gathered = gathered
         reads.searches = self._searches
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):
@@ -322,8 +322,6 @@ class Executor:
         """A query that can meet no write of its transaction is an ordinary read, and may use the cached tables."""
         snapshot = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).begin()
         access: ShardAccess = snapshot
-        if locking.session.shards:
-            snapshot.txn = locking.session.txn
         if any(map(locking.has_written_for, bounds)):
             access = TxnSnapshotAccess(snapshot, locking)
         elif not snapshot.ts:

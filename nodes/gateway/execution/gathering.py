@@ -49,7 +49,7 @@ from nodes.postgres.spilled import ChosenRows, EvaluateSpilled
 from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
-from nodes.sql.gather.reads import ReadContext, ReadPlan
+from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
@@ -64,7 +64,6 @@ PAGE_ROWS = 500  # on each shard
 MAX_UNSPILLED_BYTES = 8 << 20  # a spilling statement keeps small tables in memory
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
 OUT_OF_SPACE = ("53100", "53400")
-GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
 
 
 class _RetrySkipLocked(Exception):
@@ -163,6 +162,8 @@ class GatherExecutor:
     async def _in_memory(self) -> GatherResult | None:
         """Returns None after an overflow, which leaves no writes behind."""
         access = self._reads.access
+        if (selected := await self._on_loop.select(self._reads)) is not None:
+            return selected
         if (written := await self._on_loop.write(self._reads)) is not None:
             self._checks += written.checks
             return written
@@ -224,19 +225,18 @@ class GatherExecutor:
         top_n = self._plan.top_n
         wanted, limit = (0, 0) if top_n is None else await self._limits(top_n)
         while True:
-            if limit > GROWTH * self._context.max_rows > 0:
+            if limit > LIMIT_GROWTH * self._context.max_rows > 0:
                 limit = 0
             scans = await self._gather(top_n.scan if top_n and limit else -1, limit)
             try:
-                found = None if self._row_marks else self._on_loop.select(scans)
-                found = found or await self._evaluate(scans, is_last=True)
+                found = await self._evaluate(scans, is_last=True)
             except _RetrySkipLocked as retry:
                 limit *= retry.growth
                 continue
             await self._write(found)
             if top_n is None or not scans[top_n.scan].is_truncated or found.row_count >= wanted or found.locked:
                 return await self._evaluate(scans, is_last=True, explains=True) if self._bound.is_explained else found
-            limit *= GROWTH
+            limit *= LIMIT_GROWTH
 
     async def _limits(self, top_n: TopN) -> tuple[int, int]:
         """Returns how many rows the statement wants, and how many to read at first. 0 means all."""
@@ -356,7 +356,7 @@ class GatherExecutor:
             self._spools.pop()
         is_truncated = plan.top_n is not None and scans.get(plan.top_n.scan, Fetched([])).is_truncated
         if found.error is not None and plan.skip_locked_scans and is_truncated:
-            raise _RetrySkipLocked(GROWTH)  # the cause may be that a subquery has found too few rows
+            raise _RetrySkipLocked(LIMIT_GROWTH)  # the cause may be that a subquery has found too few rows
         await self._lock_marked(found, rows)
         return await self._conclude(found, ranges)
 
@@ -461,7 +461,7 @@ class GatherExecutor:
         """Locks the rows that SKIP LOCKED has chosen, or raises _RetrySkipLocked."""
         plan, top_n = self._plan, self._plan.top_n
         if top_n and scans[top_n.scan].is_truncated and found.locked[plan.scans[top_n.scan].table][0] < self._needed:
-            raise _RetrySkipLocked(GROWTH)
+            raise _RetrySkipLocked(LIMIT_GROWTH)
         if self._bound.is_explained:
             return
         seen = {plan.scans[at].table: set(each.untruncated or each.packed) for at, each in scans.items()}
@@ -661,7 +661,7 @@ class PageExecutor(GatherExecutor):
             except TooLarge:
                 if self._is_smallest:
                     raise
-                self._rows, self._may_use_index = max(1, self._rows // GROWTH), False
+                self._rows, self._may_use_index = max(1, self._rows // LIMIT_GROWTH), False
 
     async def _page(self, spills: bool) -> GatherResult:
         stream = self._stream

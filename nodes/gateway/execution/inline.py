@@ -13,7 +13,7 @@ from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
-from nodes.gateway.execution.shard_reads import Fetched, ShardReads, plan_check
+from nodes.gateway.execution.shard_reads import ShardReads, plan_check
 from nodes.gateway.execution.statements import Rows, decoded, try_inline
 from nodes.postgres.evaluation import GatherResult
 from nodes.sql.gather import rows
@@ -21,17 +21,20 @@ from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext
 from nodes.sql.inline import evaluation
 from nodes.sql.inline.evaluation import NeedsPostgres, RowUpdate, Writes
+from nodes.sql.inline.operators import SelectRun, bound_select
 from nodes.sql.plan import BoundStatement, GatherStatement, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.schema import DEFERRED, ForeignKeyDef, Fragment, ShardRows
 from nodes.sql.sequences import after
 from nodes.sql.time_budget import length_of
 from nodes.storage.merge import merge
-from txstore.errors import ErrorInfo, LockNotAvailable, StoreError, internal_error
+from txstore.errors import ErrorInfo, LockNotAvailable, SnapshotTooOld, StoreError, internal_error
 from txstore.protocol.effects import NEXTVAL, Effect
 from txstore.protocol.requests import Result
 
 SAVEPOINT = "inline".ljust(64)  # no client can use so long a name
 BUSY_MS = 100  # other one-shot requests release their locks sooner
+# A SELECT that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
+MAX_FALLBACKS, RETRY_EVERY = 3, 16
 UNIQUE_VIOLATION = "23505"
 _VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")  # classes of SQLSTATEs; "02" is a guard's `expect_rows`
 
@@ -47,16 +50,36 @@ class InlineExecutor:
         self._inline_plan = None if bound.is_explained else gathered.plan.inline
         self._size = length_of(gathered.values)
 
-    def select(self, scans: dict[int, Fetched]) -> GatherResult | None:
-        plan, inline = self._gathered.plan, self._inline_plan
-        if not isinstance(inline, InlineSelect):
+    async def select(self, reads: ShardReads) -> GatherResult | None:
+        """Only PostgreSQL tells which rows of a snapshot FOR UPDATE has chosen."""
+        inline = self._inline_plan
+        if not isinstance(inline, InlineSelect) or reads.searches is not None or self._gathered.page is not None:
             return None
-        packed: list[list[bytes]] = [[] for _ in plan.tables]
-        for at, fetched in scans.items():
-            packed[plan.scans[at].table] += fetched.packed
-        size = self._size + sum([each.size for each in scans.values()])
-        found = try_inline(size, partial(evaluation.select, self._gathered, inline, packed))
-        return None if found is None else self._result(found, len(found), [])
+        if (operators := try_inline(self._size, partial(bound_select, self._gathered.plan, inline))) is None:
+            return None
+        run = SelectRun(inline, self._gathered, self._context)
+        is_promising = operators.fallbacks < MAX_FALLBACKS or operators.fallbacks % RETRY_EVERY == 0
+        if not is_promising or not await self._run_rounds(run, reads):
+            operators.fallbacks += 1
+            reads.start_over()
+            return None
+        operators.fallbacks = 0
+        reads.row_count += run.row_count
+        return self._result(run.result, len(run.result), [])
+
+    async def _run_rounds(self, run: SelectRun, reads: ShardReads) -> bool:
+        """Returns whether the run has its result."""
+        rounds = run.rounds()
+        parts = try_inline(0, partial(next, rounds))
+        try:
+            while parts:
+                answers = await reads.run(parts)
+                parts = try_inline(0, partial(rounds.send, answers))
+        except StoreError as error:  # an index may be younger than the snapshot
+            if not (isinstance(error, SnapshotTooOld) or error.info.sqlstate.startswith(_VALUE_ERRORS)):
+                raise
+            return False
+        return parts is not None
 
     def _result(self, returned: list[rows.Row], count: int, checks: list[ConstraintCheck]) -> GatherResult:
         result = _as_result(self._bound, ShardRows(returned, count))
@@ -156,7 +179,7 @@ class InlineExecutor:
             return None
         parts = writes.steps[0]
         entries = [(id, version) for _, id, version in self._gathered.entries]
-        next(iter(parts.values())).append(plan_check(entries, self._gathered.absent))
+        next(iter(parts.values())).append(plan_check(entries, self._gathered))
         found = SingleRound(bound, parts, writes)
         checks = sorted(writes.checks, key=lambda check: check.timing == DEFERRED)
         return found if all(found.add_check(each) for each in checks) else None

@@ -88,6 +88,7 @@ class SnapshotSearch:
     def begin(self) -> SnapshotAccess:
         """Returns the snapshot of the statement. Under READ COMMITTED, its first read chooses the timestamp."""
         snapshot = SnapshotAccess(self._reads, self._user)
+        snapshot.txn = self._access.session.txn  # its waits may be part of a deadlock
         snapshot.ts = self._access.repeatable_ts
         self._access.snapshot = snapshot
         return snapshot

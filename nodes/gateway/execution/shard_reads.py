@@ -19,7 +19,7 @@ from nodes.sql.gather.constraints import NEW_CHILDREN, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plan import GatherStatement, IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, ShardRows, TableDef
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import SnapshotTooOld, TooLarge
@@ -118,7 +118,7 @@ class ShardReads:
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0
-        self.absent: tuple[str, ...] = ()  # is checked with the entries; see `Fragment`
+        self.gathered: GatherStatement | None = None  # its other assumptions are checked with the entries
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
         self._rounds = access  # `check` replaces it for a while
@@ -150,7 +150,7 @@ class ShardReads:
                     self.touched[each.tables[0][0], shard] = each
         if self._unvalidated and not at_snapshot:  # only a step can lock the entries
             shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
-            check = plan_check(self._unvalidated, self.absent)
+            check = plan_check(self._unvalidated, self.gathered)
             parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
             found = {name: decoded(rows) for name, rows in (await self._rounds.run(parts, self.deadline)).items()}
             return {**found, shard: found[shard][1:]}
@@ -323,10 +323,14 @@ class IndexUnusable(Exception):
     """An index finds too many rows, or is younger than the snapshot."""
 
 
-def plan_check(entries: Sequence[tuple[int, int]], absent: tuple[str, ...] = ()) -> Fragment:
+def plan_check(entries: Sequence[tuple[int, int]], gathered: GatherStatement | None = None) -> Fragment:
     """Returns a fragment that a shard refuses unless the entries with these ids have these versions."""
     locks = [Lock(id, b"", "IS") for id, _ in entries]
-    return Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries), absent=absent)
+    check = Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries))
+    if gathered is not None:
+        check.absent = gathered.absent
+        check.grants = gathered.grants
+    return check
 
 
 def too_many_rows(tables: list[TableDef]) -> TooLarge:

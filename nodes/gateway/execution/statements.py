@@ -89,35 +89,42 @@ class StatementProcessor:
         deadline: int,
         catalog_ts: int = 0,
         private: PrivateCatalog | None = None,
+        reads_latest: bool = False,
     ) -> list[BoundStatement]:
         """Returns the statements bound to their parameters. With `catalog_ts`, it uses the catalog as of then. A
-        transaction that has changed the schema passes its `private` one."""
+        transaction that has changed the schema passes its `private` one. If the caller `reads_latest` rows, their
+        shards can confirm the role's privileges. Otherwise that takes a round to `s0`."""
         level = self._access_level(statements, user)
-        is_current = level == GRANTED  # no shard would notice that a membership or a past read's privilege is revoked
-        if is_current:
+        if level is None:  # a newer catalog may know the role
             await self._refresh_roles(statements, user, deadline)
-        for statement in statements:
-            if statement.page is not None and statement.page.shard:
-                await self._reads.find_shard(statement.page.shard, deadline)
-        if any(each.appends_timestamp for each in statements):
-            await self._attempts.fetch_timestamp(deadline)
-            statements = [_with_time(each, self._attempts.newest_ts) for each in statements]
+        is_current = level is None
+        statements = await self._completed(statements, deadline)
         while True:
             found = None if catalog_ts else self._bind_inline(statements, now_us, private)
-            if found is None:
+            if found is None and (is_current or level != GRANTED):
                 found = await self._plan_in_worker(statements, now_us, user, deadline, catalog_ts, private)
-            if found.error is not None and LONG_KEY in found.error.detail:
+            if found is not None and found.error is not None and LONG_KEY in found.error.detail:
                 sql = statements[found.error.statement].sql
                 statements = [replace(each, in_pages=True) if each.sql == sql else each for each in statements]
-                continue
-            is_unchecked = (
-                found.may_be_stale if found.error is not None else any(each.catalog >= 0 for each in found.bounds)
-            )
-            needs_grants = level == READS_ALL and not all(each.reads_only for each in found.bounds)
-            if is_current or not (is_unchecked or needs_grants):
-                break
-            await self._refresh_roles(statements, user, deadline)
-            is_current = True
+            elif found is not None and (is_current or _leave_to_shards(found, level, reads_latest and private is None)):
+                return self._permitted(statements, found, user)
+            else:
+                await self._refresh_roles(statements, user, deadline)
+                is_current = True
+
+    async def _completed(self, statements: list[Statement], deadline: int) -> list[Statement]:
+        """Learns of the shards that they name, and appends the timestamp that they ask for."""
+        needs_timestamp = False
+        for statement in statements:
+            needs_timestamp |= statement.appends_timestamp
+            if statement.page is not None and statement.page.shard:
+                await self._reads.find_shard(statement.page.shard, deadline)
+        if not needs_timestamp:
+            return statements
+        await self._attempts.fetch_timestamp(deadline)
+        return [_with_time(each, self._attempts.newest_ts) for each in statements]
+
+    def _permitted(self, statements: list[Statement], found: PreparedRequest, user: int) -> list[BoundStatement]:
         if found.error is not None:
             if DENIED_WRITE in found.error.detail and applications.WRITE in statements[found.error.statement].lacks:
                 raise missing_right(applications.WRITE)
@@ -136,11 +143,11 @@ class StatementProcessor:
         if shard and not fragment.tables:
             bound.fragments = {ids.group_code(self.any_shard()): fragment}
 
-    def _access_level(self, statements: list[Statement], user: int) -> int:
+    def _access_level(self, statements: list[Statement], user: int) -> int | None:
         try:
             return self.authorizer.assign_roles(statements, user)
-        except StoreError:  # a newer catalog may know the role
-            return GRANTED
+        except StoreError:
+            return None
 
     async def _refresh_roles(self, statements: list[Statement], user: int, deadline: int) -> None:
         await self.refresh_catalog(deadline)
@@ -282,6 +289,19 @@ class StatementProcessor:
             if parameters > MAX_PARAMETERS:
                 return None
         return prepare(statements, binders.__getitem__, self._host.shards, now_us)
+
+
+def _leave_to_shards(found: PreparedRequest, level: int | None, may_check_grants: bool) -> bool:
+    """Has the shards check all that the plans rely on. Returns False if only `s0` can tell that they are current."""
+    if found.error is not None:
+        return not found.may_be_stale
+    for bound in found.bounds:
+        needs_grants = level == GRANTED or (level == READS_ALL and not bound.reads_only)
+        if bound.catalog >= 0 or (needs_grants and not (may_check_grants and bound.grants)):
+            return False
+        if needs_grants:
+            bound.have_shards_check_grants()
+    return True
 
 
 def _characters(statements: Sequence[Statement]) -> int:

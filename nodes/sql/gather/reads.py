@@ -28,6 +28,7 @@ from txstore.protocol.requests import Value
 MAX_VALUES = 10_000  # a fragment has this many values each for keys, for other equalities and for its conjuncts
 MAX_LOOKUP_KEYS = 50_000  # more keys are slower than a scan
 MAX_ENTRIES = 5_000  # on one shard; an index that finds more rows is slower than a scan
+LIMIT_GROWTH = 8  # the factor by which a LIMIT reads more, when its first rows were not enough
 MAX_KEYS_ON_LOOP = 100  # the event loop of a shard tries to read this many itself
 
 _PARAMETER = re.compile(r"\?([0-9]+)")
@@ -138,7 +139,7 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
     direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_full_order)
     if context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
-    entries, index_filter = _entries(index, table, row_filter)
+    entries, index_filter = index_search(index, table, row_filter)
     parts, access_path = read(context, index, entries, index_filter), f"by index {index.local_name}"
     sort = list(index_filter.order)
     return ReadPlan(
@@ -161,7 +162,7 @@ def best_index(stored: IndexedTable, row_filter: RowFilter) -> TableDef | None:
     depth = len(row_filter.keys([table.columns[at].sql for at in table.primary_key])[0])
     best = (False, depth, depth > 0 or _follows_key(table, row_filter))
     for index in stored.indexes if depth < len(table.primary_key) else ():
-        (entries, index_filter), detail = _entries(index, table, row_filter), indexes.detail_of(index)
+        (entries, index_filter), detail = index_search(index, table, row_filter), indexes.detail_of(index)
         is_single = len(entries[0]) == len(detail.keys) and detail.is_unique
         rank = (is_single, len(entries[0]), bool(index_filter.order or index_filter.conjuncts))
         if rank > best and not index.job_id and _is_covering(index, row_filter.conjuncts):
@@ -181,7 +182,7 @@ def _follows_key(table: TableDef, row_filter: RowFilter) -> bool:
     return is_ordered or any(compared == table.columns[first].sql for compared, _, _ in row_filter.ranges)
 
 
-def _entries(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[Tuples, RowFilter]:
+def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tuple[Tuples, RowFilter]:
     """Translates a search of the table to one of the index."""
     keys = indexes.detail_of(index).keys
     found = row_filter.keys([key.compared for key in keys])
@@ -220,7 +221,7 @@ def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFil
         by_shard = dict.fromkeys(context.shards.live, keys)
     parts: FragmentsByShard = {}
     for shard, shard_keys in by_shard.items():
-        name, locks, step = f"s{shard}", _locks(context, table, locator, shard_keys), MAX_VALUES // max(depth, 1)
+        name, locks, step = f"s{shard}", locks_of(context, table, locator, shard_keys), MAX_VALUES // max(depth, 1)
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
             chunks = [shard_keys[at : at + step] for at in range(0, len(shard_keys), step)]
@@ -228,7 +229,7 @@ def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFil
     return parts
 
 
-def _locks(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
+def locks_of(context: ReadContext, table: TableDef, locator: KeyLocator, keys: Tuples) -> list[Lock]:
     intention, range_mode = ("IX", "SIX") if context.writes else ("IS", "S")
     if context.wait == SKIP_LOCKED:
         return [Lock(table.id, b"", intention)]
@@ -253,7 +254,9 @@ class _Search:
         self._keyed = names[: len(keys[0])]
         key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
         self._conjuncts, self._params = _condition(table, self._keyed, row_filter, 3 * MAX_VALUES - key_values)
-        order = ", ".join([_sort_key(table, each) for each in row_filter.order] if row_filter.after is None else names)
+        order = ", ".join(
+            [sort_key_sql(table, each) for each in row_filter.order] if row_filter.after is None else names
+        )
         self._tail = f" ORDER BY {order}" if order else ""
         self._limits: list[Value] = []  # LIMIT and OFFSET, if the shard sets them
         self._row_locks = None if context.wait == WAIT else RowLocks(context.mode, context.wait, 0)
@@ -271,7 +274,7 @@ class _Search:
             self._head = f"SELECT found, CAST(packed AS BLOB), {last} FROM ({packed}"
             limit = row_filter.limit or (context.max_rows and context.max_rows + 1)
             self._tail += f" LIMIT {limit}))" if limit else "))"
-        self._stops_early = self._row_locks is None and _reads_first_keys(table, row_filter)
+        self._stops_early = self._row_locks is None and reads_first_keys(table, row_filter)
         self._texts: dict[tuple[int, bool], tuple[str, str, tuple[int, int]]] = {}
 
     def fragment(self, keys: Tuples, after: list[Value], locks: list[Lock]) -> Fragment:
@@ -313,7 +316,7 @@ class _Search:
         return start + where + tail, snapshot_sql, (len(start), len(start) + len(where))
 
 
-def _reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
+def reads_first_keys(table: TableDef, row_filter: RowFilter) -> bool:
     """Returns whether the engine can stop after a few rows at one end of the table or of a range of an index."""
     if not row_filter.order or row_filter.order[0].column != table.primary_key[0] or row_filter.equal:
         return False
@@ -374,7 +377,7 @@ def compared_of(table: TableDef, position: int) -> str:
     return f"pg_numeric_key({column.sql})" if column.type == NUMERIC else column.sql
 
 
-def _sort_key(table: TableDef, order: SortKey) -> str:
+def sort_key_sql(table: TableDef, order: SortKey) -> str:
     nulls = "" if table.columns[order.column].not_null else " NULLS FIRST" if order.nulls_first else " NULLS LAST"
     return compared_of(table, order.column) + (" DESC" if order.is_descending else "") + nulls
 

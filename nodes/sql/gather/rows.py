@@ -65,6 +65,13 @@ def unpack(table: TableDef, packed: Iterable[bytes]) -> list[Row]:
             for row in rows:
                 if (value := row[at]) is not None:
                     row[at] = bytes.fromhex(value) if column.type == BYTEA else doubles.stored(float(value))
+    return in_key_order(table, rows)
+
+
+def in_key_order(table: TableDef, rows: list[Row]) -> list[Row]:
+    """Returns each row once. Of two with the same key, the later one counts."""
+    if len(rows) < 2:
+        return rows
     key_of = itemgetter(*table.primary_key)
     by_key = {key_of(row): row for row in rows}
     has_floats = any(table.columns[at].type in types.FLOATS for at in table.primary_key)  # NaN is a text

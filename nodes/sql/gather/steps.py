@@ -6,7 +6,8 @@ process otherwise (nodes/gateway/execution/gathering.py).
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from operator import itemgetter
 from typing import Any, ClassVar
 
 import msgspec
@@ -55,8 +56,7 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         scan, equal = self.scan, []
         for each in scan.equal:
             if (values := self._values(each)) is not None:
-                values = [collations.fold(each.folding, value) for value in values] if each.folding else values
-                found = dict.fromkeys(types.comparable(each.type, value) for value in values if value is not None)
+                found = comparable_values(each, values)
                 equal.append(([each.compared], [(value,) for value in found]))
         ranges = [(each.compared, each.operator, self._compute(each.computed)[0]) for each in scan.ranges]
         row_filter = RowFilter(
@@ -74,17 +74,31 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         if equal.source is not None:
             source = self.sources.get(equal.source[0])
             return None if source is None else equal.constants + [row[equal.source[1]] for row in rows.unpack(*source)]
-        if equal.array >= 0:
-            values = self.values[equal.array]
-            is_flat = isinstance(values, list) and not any(isinstance(each, list) for each in values)
-            is_usable = is_flat and types.family(self.parameters[equal.array][:-2]) == types.family(equal.type)
-            return values if is_usable else None
-        if equal.computed is not None and equal.computed.current.count(",") > MAX_LOCKED_KEYS:
-            return None
-        return equal.constants + (self._compute(equal.computed) if equal.computed is not None else [])
+        return fixed_values(equal, self.values, self.parameters)
 
     def _compute(self, texts: ShardSql) -> list[Value]:
         return ComputeValues(texts, self.values).run()
+
+
+def fixed_values(equal: EqualityFilter, values: list[Any], parameters: list[str]) -> Sequence[Value] | None:
+    """Returns the values of an equality without a source, or None if they are not known."""
+    if equal.array >= 0:
+        elements = values[equal.array]
+        is_flat = isinstance(elements, list) and not any(isinstance(each, list) for each in elements)
+        is_usable = is_flat and types.family(parameters[equal.array][:-2]) == types.family(equal.type)
+        return elements if is_usable else None
+    if equal.computed is None:
+        return equal.constants
+    if equal.computed.current.count(",") > MAX_LOCKED_KEYS:
+        return None
+    return equal.constants + ComputeValues(equal.computed, values).run()
+
+
+def comparable_values(equal: EqualityFilter, values: Sequence[Value]) -> list[Value]:
+    """Returns each value once, in the form that the engine compares. NULL equals nothing."""
+    if equal.folding:
+        values = [collations.fold(equal.folding, value) for value in values]
+    return list(dict.fromkeys([types.comparable(equal.type, value) for value in values if value is not None]))
 
 
 class ComputeValues(msgspec.Struct, array_like=True, tag="compute"):
@@ -191,16 +205,27 @@ class TakeTopN(msgspec.Struct, array_like=True, tag="cut"):
 
     def run(self, _: object = None) -> bytes:
         found = rows.unpack(self.table, self.packed)
-        for order in reversed(self.order):
-            found.sort(key=lambda row, order=order: self._sort_key(order, row), reverse=order.is_descending)  # type: ignore[misc]
-        found = found[: self.limit]
-        if not self.is_full_order and found:
-            last = [self._sort_key(order, found[-1]) for order in self.order]
-            found = [row for row in found if [self._sort_key(order, row) for order in self.order] != last]
-        return rows.pack(found)
+        return rows.pack(top_rows(self.table, found, self.order, self.is_full_order, self.limit))
 
-    def _sort_key(self, order: SortKey, row: Row) -> bytes:
-        return sort_key(self.table, order, types.comparable(self.table.columns[order.column].type, row[order.column]))
+
+def top_rows(table: TableDef, found: list[Row], order: list[SortKey], is_full_order: bool, limit: int) -> list[Row]:
+    """See `TakeTopN`. Ties come in the order of their keys."""
+    sort_keys = [(key, _row_sort_key(table, key)) for key in order]
+    found = rows.in_key_order(table, found)
+    for key, key_of in reversed(sort_keys):
+        found.sort(key=key_of, reverse=key.is_descending)
+    found = found[:limit]
+    if not is_full_order and found:
+        last = [key_of(found[-1]) for _, key_of in sort_keys]
+        found = [row for row in found if [key_of(row) for _, key_of in sort_keys] != last]
+    return found
+
+
+def _row_sort_key(table: TableDef, order: SortKey) -> Callable[[Row], Any]:
+    column = table.columns[order.column]
+    if table.is_stored_index:  # its keys are such bytes already
+        return itemgetter(order.column)
+    return lambda row: sort_key(table, order, types.comparable(column.type, row[order.column]))
 
 
 def sort_key(table: TableDef, order: SortKey, compared: Value) -> bytes:

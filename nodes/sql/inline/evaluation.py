@@ -25,7 +25,7 @@ from nodes.sql.values import functions, inet, intervals, jsonb, types
 from txstore.errors import StoreError
 from txstore.protocol.requests import Value
 
-MAX_ROWS, MAX_ENTRIES = 500, 250  # that a statement has gathered, and that it writes together with its rows
+MAX_ENTRIES = 250  # that a statement writes together with its rows
 MAX_RESULT_VALUES, MAX_RESULT_BYTES = 3_000, 64 << 10
 MAX_NORMALIZED_BYTES = 32 << 10  # of one array
 PROGRESS_STEPS = 500
@@ -77,7 +77,7 @@ def _check_folded(folded: ShardSql, values: list[Value]) -> None:
         _query(ShardSql(f"SELECT {folded.current}", values=folded.values), values)
 
 
-def _parameters(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list[Value]:
+def stored_values(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list[Value]:
     """Returns the values as the engine stores them. Those at the positions `arrays` are lists of such values."""
     values = list(gathered.values)
     for at, type in enumerate(gathered.plan.parameters):
@@ -124,11 +124,12 @@ def _create(name: str, width: int) -> None:
     _connection().execute(f"CREATE TABLE {name} ({_columns(width)})")
 
 
-def select(gathered: GatherStatement, inline: InlineSelect, packed: list[PackedRows]) -> list[Row]:
-    """Returns the result over the `packed` rows of each table."""
-    connection, tables = _connection(), [each.table for each in gathered.plan.tables]
-    if sum(map(rows.max_count, packed)) > MAX_ROWS:
-        raise BudgetExceeded
+def select(plan: GatherPlan, inline: InlineSelect, values: list[Value], scans: dict[int, list[Row]]) -> list[Row]:
+    """Returns the result over the rows that the `scans` have found."""
+    connection, tables = _connection(), [each.table for each in plan.tables]
+    found: list[list[Row]] = [[] for _ in tables]
+    for scan, scanned in scans.items():
+        found[plan.scans[scan].table] += scanned
     for at, table in enumerate(tables):
         _create(scratch_table(at, table), _width(table))
     connection.execute("BEGIN")
@@ -136,8 +137,7 @@ def select(gathered: GatherStatement, inline: InlineSelect, packed: list[PackedR
         for at, table in enumerate(tables):
             count = len(table.columns)
             sql = f"INSERT INTO {scratch_table(at, table)} ({_columns(count)}) VALUES ({','.join('?' * count)})"
-            connection.executemany(sql, map(tuple, rows.unpack(table, packed[at])))
-        values = _parameters(gathered)
+            connection.executemany(sql, map(tuple, rows.in_key_order(table, found[at])))
         _check_folded(inline.folded, values)
         return _query(inline.query, values)
     finally:
@@ -209,7 +209,11 @@ def without_conflicts(context: ReadContext, plan: GatherPlan, insertion: Writes,
 
 
 def _valid_rows(gathered: GatherStatement, inline: InlineInsert) -> list[Row]:
-    values, runs, width = _parameters(gathered, inline.arrays), inline.count if inline.arrays else 1, len(inline.draws)
+    values, runs, width = (
+        stored_values(gathered, inline.arrays),
+        inline.count if inline.arrays else 1,
+        len(inline.draws),
+    )
     drawn, found = _drawn_values(gathered, inline.draws * runs), []
     parameters = list(values)
     for run in range(runs):
@@ -254,9 +258,9 @@ class RowUpdate:
         self._context = context
         self._plan = gathered.plan
         self._update = inline
-        self._absent = gathered.absent
+        self._gathered = gathered
         self._stored = gathered.plan.tables[gathered.plan.written[0]]
-        self._values = _parameters(gathered)
+        self._values = stored_values(gathered)
         _check_folded(inline.folded, self._values)
         router = KeyRouter(self._stored.table, inline.route)
         ((shard, self._locks),) = router.targets(self._values + inline.constants, context.shards).items()
@@ -301,5 +305,6 @@ class RowUpdate:
             writes,
             point=True,
             condition=(start, start + len(where.current)),
-            absent=self._absent,
+            absent=self._gathered.absent,
+            grants=self._gathered.grants if writes else [],
         )

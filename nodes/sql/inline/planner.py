@@ -18,7 +18,7 @@ from nodes.sql.inline.evaluation import scratch_table
 from nodes.sql.plan import MAX_INSERTED_ROWS, GatherPlan, IndexedTable, InlineInsert, InlineSelect, InlineUpdate
 from nodes.sql.pushdown import planner as pushdown
 from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
-from nodes.sql.schema import BIGINT, IMMEDIATE, TableDef
+from nodes.sql.schema import BIGINT, CATALOG_TABLE, IMMEDIATE, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values import types
 
@@ -65,6 +65,8 @@ class InlinePlanner:
         """Takes inner and left joins of tables."""
         query, plan = self._query, self._plan
         if not pushdown.is_plain(query) or plan.skip_locked_scans or plan.sequences:
+            raise Untranslatable
+        if any(stored.table.id == CATALOG_TABLE for stored in plan.tables):  # its rows are on no user shard
             raise Untranslatable
         scope = Scope(self._names, None, len(plan.parameters), source="")
         tables = self._add_tables(scope)

@@ -384,6 +384,8 @@ class SqliteEngine(SqliteStore):
     # -- read
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
         """An in-memory engine has only one connection, so it must not read between `begin` and `commit`."""
+        if not (fragment.snapshot_sql or fragment.tables or fragment.versions):  # it only has a plan checked
+            return ShardRows([], 0)
         if self.path is None:
             assert not self._applying, "an in-memory engine cannot read between begin and commit"
             self._roll_back()  # ends the evaluations' transaction on the shared connection

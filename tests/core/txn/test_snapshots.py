@@ -14,8 +14,6 @@ from nodes.core.txn.messages import (
     CatalogVersionRequest,
     CatalogVersionResponse,
     Outcome,
-    ReadIndexRequest,
-    ReadIndexResponse,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -275,6 +273,4 @@ def test_a_read_index_says_when_the_locks_are_too_many(monkeypatch: pytest.Monke
     monkeypatch.setattr(snapshot_reads, "MAX_REPORTED_LOCKS", 1)
     shard = prepared(min_commit_ts=100)
     for ts, locks in ((100, []), (101, None)):
-        shard.receive(ReadIndexRequest(GATEWAY_NODE, ts, 0))
-        shard.host.answer_confirm()
-        assert [each.locks for each in shard.host.take_sent(ReadIndexResponse)] == [locks]
+        assert shard.machine.leader_state(ts).locks == locks

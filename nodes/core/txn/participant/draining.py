@@ -26,7 +26,6 @@ from nodes.core.txn.messages import (
     ENDED,
     ClosedTimestampRequest,
     Execute,
-    ReadIndexRequest,
     Refused,
     SnapshotRead,
 )
@@ -37,7 +36,7 @@ from txstore.errors import ErrorInfo
 OPEN, DRAINING, DRAINED, CLOSED = range(4)
 PAUSE_TICKS = 10  # the longest wait of a new transaction; one that runs for as long counts as long
 RETRY_TICKS = 60  # between two pauses
-_READS = (SnapshotRead, ReadIndexRequest, ClosedTimestampRequest)
+_READS = (SnapshotRead, ClosedTimestampRequest)
 
 
 class Drain:

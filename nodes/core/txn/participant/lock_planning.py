@@ -98,8 +98,10 @@ def stale_version(engine: Engine, active: ActiveTxn) -> tuple[int, int] | None:
 
 
 def stale_names(state: ShardState, active: ActiveTxn) -> tuple[int, int] | None:
-    """Works like `stale_version`, for the names that the plan needs to be absent."""
+    """Works like `stale_version`, for the names that the plan needs to be absent, and for its grants."""
     for fragment in active.fragments:
+        if fragment.grants and not state.are_current(fragment.grants):
+            return CATALOG_TABLE, 0
         if fragment.absent and state.may_have_any(fragment.absent, UNCOMMITTED - 1):
             return CATALOG_TABLE, 0
     return None

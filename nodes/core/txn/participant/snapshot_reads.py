@@ -35,8 +35,7 @@ from nodes.core.txn.messages import (
     CatalogVersionResponse,
     ClosedTimestampRequest,
     ClosedTimestampResponse,
-    ReadIndexRequest,
-    ReadIndexResponse,
+    LeaderState,
     SnapshotRead,
     SnapshotRefused,
     SnapshotRows,
@@ -125,17 +124,12 @@ class LeaderReads:
         else:
             self.host.send(message.gateway, GATEWAY, SnapshotRows(message.request_id, self.host.group, rows, ts))
 
-    def on_read_index_request(self, message: ReadIndexRequest) -> None:
-        """Reports the applied slot and the locks in flight, both as they are now, once the leadership is confirmed."""
-        state, ts = self.participant.state, min(message.ts, self._last_ts)
+    def state_for(self, ts: int) -> LeaderState:
+        """Returns the applied slot and the locks in flight, both as they are now. `ts` comes from the oracle."""
+        state = self.participant.state
+        ts = min(ts, self._last_ts)
         self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
-        response = ReadIndexResponse(self.host.group, ts, state.applied, state.epoch, self._write_locks_below(ts))
-
-        def respond(confirmed: bool) -> None:
-            if confirmed:
-                self.host.send(message.gateway, GATEWAY, response)
-
-        self._confirm(message.gateway, message.epoch, ts, respond)
+        return LeaderState(ts, state.applied, state.epoch, self._write_locks_below(ts))
 
     def _write_locks_below(self, ts: int) -> list[tuple[int, bytes, int]] | None:
         participant = self.participant
@@ -320,6 +314,8 @@ class LocalReader:
         for fragment in fragments:
             if fragment.unchanged_since:
                 snapshot_isolation.check_searched(self.state, fragment)
+            if fragment.grants and not self.state.are_current(fragment.grants):
+                return 0
             if fragment.absent and self.state.may_have_any(fragment.absent, ts):
                 return 0
             for table, version in (*fragment.tables, *fragment.dependencies):

@@ -44,8 +44,8 @@ from nodes.core.txn.entries import (
 from nodes.core.txn.id_filter import IdFilter
 from nodes.core.txn.participant.watches import Watches
 from nodes.sql import keys
-from nodes.sql.schema import CATALOG_TABLE, TEXT, Ddl, Fragment, Image, as_change
-from txstore.errors import ReplicaStopped
+from nodes.sql.schema import CATALOG_TABLE, TEXT, UNCOMMITTED, Ddl, Fragment, Image, as_change
+from txstore.errors import ReplicaStopped, SnapshotTooOld
 from txstore.protocol import ids
 
 MAX_IMAGES = 1_000
@@ -161,6 +161,30 @@ class ShardState:
                 if is_ddl and each.min_commit_ts < ts and _locks_name(each, name):
                     return True
         return False
+
+    def are_current(self, grants: list[tuple[str, int, int]]) -> bool:
+        """Returns whether no change of these entries (see `Fragment`) can have been acknowledged. Like `may_have_any`,
+        it needs no lock, because every schema change prepares on all shards."""
+        changing = [prepared for prepared in self.prepared.values() if self._changes_schema(prepared)]
+        for name, id, version in grants:
+            if not version:
+                if self.may_have_any((name,), UNCOMMITTED - 1):
+                    return False
+            elif not self._is_last_committed(id, version) or [each for each in changing if (id, b"", X) in each.locks]:
+                return False
+        return True
+
+    def _changes_schema(self, prepared: PrepareTxn) -> bool:
+        return prepared.ddl is not None or (prepared.txn in self.spilled and bool(self.spilled[prepared.txn].ddl))
+
+    def _is_last_committed(self, id: int, version: int) -> bool:
+        entry = self.engine.table(id)
+        if entry is not None and entry.version == version:
+            return True
+        try:  # an open transaction may have spilled a change
+            return self.engine.check_version(id, version, UNCOMMITTED - 1)
+        except SnapshotTooOld:
+            return False
 
     def spills_of(self, txn: bytes) -> int:
         """Returns how many spills of the transaction are applied, and neither committed nor undone."""

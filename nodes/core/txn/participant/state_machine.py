@@ -35,8 +35,8 @@ from nodes.core.txn.messages import (
     GiveWay,
     InDoubtResponse,
     LeaderRedirect,
+    LeaderState,
     Outcome,
-    ReadIndexRequest,
     Refused,
     SequenceRequest,
     SequenceResponse,
@@ -51,7 +51,7 @@ from nodes.core.txn.messages import (
     WaitGraphRequest,
     WatchTable,
 )
-from nodes.core.txn.participant.draining import OPEN, Drain
+from nodes.core.txn.participant.draining import DRAINING, OPEN, Drain
 from nodes.core.txn.participant.execution import Participant
 from nodes.core.txn.participant.recovery import InDoubtResolver
 from nodes.core.txn.participant.sequences import SequenceServer
@@ -99,7 +99,6 @@ class Shard:
             Execute: self._on_execute,
             UpdatePriority: self._on_priority,
             SnapshotRead: lambda leadership, message: leadership.snapshots.on_read(message),
-            ReadIndexRequest: lambda leadership, message: leadership.snapshots.on_read_index_request(message),
             SequenceRequest: self._on_sequence_request,
             Outcome: self._on_outcome,
             WaitGraphRequest: lambda leadership, message: leadership.waits.report(message.round),
@@ -157,6 +156,12 @@ class Shard:
     def prepare_handover(self, transfer: Callable[[], None]) -> None:
         if self.leadership is not None and not self.leadership.drain.is_requested:
             self.leadership.drain.request_handover(transfer)
+
+    def leader_state(self, ts: int) -> LeaderState | None:
+        """Returns None unless it leads and serves reads. A shard that is about to split does not."""
+        if self.leadership is None or self.leadership.drain.state not in (OPEN, DRAINING):
+            return None
+        return self.leadership.snapshots.state_for(ts)
 
     def receive(self, sender: int, message: Any) -> None:
         if type(message) is SnapshotRead and message.slot:
