@@ -267,9 +267,9 @@ class Evaluator(Protocol):
     def last_change(self, table: int) -> int:
         """Returns the largest timestamp at which a kept version began or ended. In an index, only the ends count."""
 
-    def has_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool | None:
+    def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
         """Returns whether the current versions with this key prefix differ from those of the `read_timestamp` `ts`, or
-        None if they are too many to look at."""
+        are too many to look at."""
 
     def table_named(self, name: str) -> TableDef | None: ...
 

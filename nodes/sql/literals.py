@@ -1,7 +1,7 @@
 """Finds the numbers and strings in a statement's text, so that texts which differ only in them can share a plan.
 
 A *template* is a plan in which some literals have become parameters. nodes/postgres/templates.py decides which, from
-the positions that PostgreSQL reports. So a mistake about comments or dollar quotes here only costs an analysis.
+the positions that PostgreSQL reports.
 
 *Invariant*: a template takes only values that PostgreSQL would accept as literals. Any other text is analysed itself,
 which gives PostgreSQL's error and its position.
@@ -10,24 +10,18 @@ which gives PostgreSQL's error and its position.
 from __future__ import annotations
 
 import re
-from itertools import islice
 
 import msgspec
 
 from nodes.sql import schema
 from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
+from txstore.protocol.lexer import split_literals
 
 MAX_LITERALS, MAX_ELEMENTS = 1_000, 200
 MAX_JSON_CONTAINERS = 5_000
 STRING, INET, INTERVAL = "string", "INET", "INTERVAL"
 
-# No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
-_PIECE_AND_LITERAL = re.compile(
-    r"""((?:[^\w$"'.-]++|"[^"]*+"|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.\w*+|--[^\r\n]*+|(?<=[\w)"])-|-(?![0-9]))*)
-    ((?:'[^']*+')+|[eE]'(?:[^'\\]++|\\.|'')*'|-?[0-9][0-9.]*+e[-+][0-9][\w.]*+|-?[0-9][\w.]*+|.*)""",
-    re.S | re.X,
-)
 _STRING = re.compile(r"(?:'[^']*+')+|[eE]'(?:[^'\\]++|\\\\|'')*'")
 _INTEGER = re.compile(r"(?!-0+\Z)-?[0-9]{1,40}")  # a cast of the literal -0 to a float loses the sign
 _DECIMAL = re.compile(r"(?!-[0.]+(?:e|\Z))-?[0-9]{1,40}(?:\.[0-9]{1,40})?(?:e[-+][0-9]{1,2})?")
@@ -52,11 +46,9 @@ class SplitText:
     __slots__ = ("kinds", "literals", "pieces")
 
     def __init__(self, sql: str) -> None:
-        pairs = [each.groups() for each in islice(_PIECE_AND_LITERAL.finditer(sql), MAX_LITERALS + 1)]
-        if len(pairs) > MAX_LITERALS:
-            pairs = [(sql, "")]
-        self.pieces: list[str] = [piece for piece, _ in pairs]
-        self.literals: list[str] = [literal for _, literal in pairs]
+        pieces, literals = split_literals(sql)
+        self.pieces = pieces if len(pieces) <= MAX_LITERALS else [sql]
+        self.literals = literals if len(pieces) <= MAX_LITERALS else [""]
         self.kinds = [literal and _kind(literal) for literal in self.literals]
 
     def shape(self) -> int:

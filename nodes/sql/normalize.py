@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import re
 
+from txstore.protocol.lexer import is_number, scan
+
 MAX_CHARACTERS = 1_000
-TOKEN = re.compile(
-    r"""(?P<literal>[eE]'(?:[^'\\]|\\.|'')*+'?|'[^']*+'?(?:'[^']*+'?)*+|(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)
-        |\$?\.?\d[\w.]*+(?:(?<=[eE])[+-]\d++)?)
-    |(?P<name>"[^"]*+"?|[\w$]++)
-    |(?:[\s\0]|--[^\n\r]*+|/\*(?:(?!/\*).)*?\*/|(?:/\*|\{\#).*+)++""",
-    re.S | re.X,
-)
 LIST = re.compile(r"\?(?> ?, ?-?\?)++")
 ROWS = re.compile(r"(\([^()]*+\))(?> ?, ?\1)++")
 
 
 def normalized(sql: str) -> str:
-    """Replaces literals and parameters with `?`, shortens lists of them, and removes comments. The text ends at
-    a nested comment or at the parser's `{#`, because a quote in there would make later values look like names."""
-    text = TOKEN.sub(lambda token: "?" if token["literal"] else token["name"] or " ", sql)
+    """Replaces literals and parameters with `?`, shortens lists of them, and removes comments."""
+    pieces: list[str] = []
+    end = 0
+    for token in scan(sql):
+        if token.start > end:
+            pieces.append(" ")
+        is_value = is_number(token.text) or token.text.startswith(("'", "e'", "E'", "$"))
+        pieces.append("?" if is_value else sql[token.start : token.end])
+        end = token.end
+    text = "".join(pieces)
     text = ROWS.sub(r"\1, …", LIST.sub("?, …", text)).replace("\0", "").strip()
     return text if len(text) <= MAX_CHARACTERS else f"{text[: MAX_CHARACTERS - 1]}…"

@@ -80,13 +80,51 @@ def test_code_sees_all_that_the_last_holder_of_its_lock_wrote(stage: Family, loc
     assert waiter.rows("SELECT n FROM child WHERE id = 9") == [[2]]
 
 
-def test_a_statement_that_runs_again_leaves_no_gap_in_a_sequence(stage: Family) -> None:
-    stage.rows("CREATE SEQUENCE numbers")
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE t SET a = nextval('s') WHERE code = 1",
+        "DO $$ BEGIN PERFORM FROM t WHERE id = 1 FOR UPDATE; UPDATE t SET a = nextval('s') WHERE id = 1; END $$",
+    ],
+)
+def test_values_of_a_sequence_rise_in_the_order_of_a_lock(stage: Family, sql: str) -> None:
+    stage.rows("CREATE SEQUENCE s")
     holder, waiter = stage.transactions(2)
     holder.rows(ADD(1))
-    waiter.blocked("UPDATE t SET a = 10 * a + nextval('numbers') WHERE code = 1 RETURNING a")
+    waiter.blocked(sql)
+    [[earlier]] = holder.rows("SELECT nextval('s')")
+    holder.commit()
+    waiter.result()
+    assert waiter.rows(SUM) == [[earlier + 1]]
+
+
+def test_a_statement_that_has_waited_calls_setval_once(stage: Family) -> None:
+    stage.rows("CREATE SEQUENCE s")
+    holder, waiter = stage.transactions(2)
+    holder.rows(ADD(1))
+    waiter.blocked("UPDATE t SET a = setval('s', (SELECT last_value FROM s) + 10) WHERE code = 1 RETURNING a")
     holder.commit()
     assert waiter.result() == [[11]]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "UPDATE t SET a = 0 WHERE id = 1",
+        """DO $$ DECLARE rest INT; BEGIN UPDATE t SET a = a - 1 WHERE id = 1 RETURNING a INTO rest;
+        IF rest < 0 THEN RAISE 'too few'; END IF; EXCEPTION WHEN raise_exception THEN END $$""",
+    ],
+)
+def test_code_locks_a_row_that_it_would_not_write_in_its_snapshot(stage: Family, sql: str) -> None:
+    body = "BEGIN IF NEW.a = OLD.a THEN RETURN NULL; END IF; RETURN NEW; END"
+    stage.rows(f"CREATE FUNCTION skip() RETURNS trigger LANGUAGE plpgsql AS '{body}'")
+    stage.rows("CREATE TRIGGER skip BEFORE UPDATE ON t FOR EACH ROW EXECUTE FUNCTION skip()")
+    holder, waiter = stage.transactions(2)
+    holder.rows(ADD(1))
+    waiter.blocked(sql)
+    holder.commit()
+    waiter.result()
+    assert waiter.rows(SUM) == [[0]]
 
 
 def test_a_search_that_has_waited_for_a_row_sees_all_that_its_holder_wrote(stage: Family) -> None:

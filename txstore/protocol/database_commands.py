@@ -135,9 +135,8 @@ class _Parser:
 
     def _value(self) -> str:
         text = self._peek()
-        if text in ("-", "+") or text[:1].isdigit():
-            number = self._take("-", "+").strip("+") + self._next()
-            return f"{number}.{self._next()}" if self._take(".") else number
+        if text in ("-", "+") or lexer.is_number(text):
+            return self._take("-", "+").strip("+") + self._next()
         if re.fullmatch(r"'.*'|[eE]'[^\\]*'", text, re.S):
             return self._next().partition("'")[2][:-1].replace("''", "'")
         if text.startswith(("e'", "E'", "$")):

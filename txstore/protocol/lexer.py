@@ -1,4 +1,7 @@
-"""Splits SQL into tokens as PostgreSQL does, except that each character of an operator is a token of its own."""
+"""Splits SQL into tokens as PostgreSQL does, except that each character of an operator is a token of its own.
+
+`split_literals` uses the same rules to find only the values, which is much faster. The rest is the key of a cache.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,22 @@ from txstore.errors import TooLarge
 LONG_STRING = 2_000  # characters
 
 _CREATES_ROUTINE = re.compile("create (or replace )?(function|procedure)")
+_LINE_COMMENT = r"--[^\r\n]*+"
+_DOLLAR_TAG = r"\$(?:[^\W\d]\w*+)?\$"
+# These lack their closing quotes, which a token may not have.
+_STRING, _ESCAPED_STRING, _QUOTED_NAME = "'[^']*+", r"[eE]'(?:[^'\\]++|\\.|'')*", '"[^"]*+'
+_DOLLAR_STRING = rf"(?P<tag>{_DOLLAR_TAG}).*?(?:(?P=tag)|\Z)"
+_NUMBER = r"(?:[0-9]++(?:\.(?!\.)[0-9]*+)?|(?<!\.)\.[0-9]++)(?:[eE][-+]?[0-9]++)?(?![\w$])"
 _TOKEN = re.compile(
-    r"""\ ?(?:\s++|--[^\r\n]*+|(?P<comment>/\*)|(?P<token>[eE]'(?:[^'\\]++|\\.|'')*+'?|(?:'[^']*+'?)++
-    |(?:"[^"]*+"?)++|(?P<tag>\$(?:[^\W\d]\w*+)?\$).*?(?:(?P=tag)|\Z)|::|[:$]?\w[\w$]*+|.))""",
+    rf"""\ ?(?:\s++|{_LINE_COMMENT}|(?P<comment>/\*)|(?P<token>{_ESCAPED_STRING}+'?|(?:{_STRING}'?)++
+    |(?:{_QUOTED_NAME}"?)++|{_DOLLAR_STRING}|::|{_NUMBER}|[:$]?\w[\w$]*+|.))""",
+    re.S | re.X,
+)
+# No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
+_PIECE_AND_LITERAL = re.compile(
+    rf"""(?P<piece>(?:[^\w$"'./-]++|{_QUOTED_NAME}"|{_DOLLAR_STRING}|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.(?![0-9])
+    |{_LINE_COMMENT}|/\*(?:(?!/\*).)*?\*/|/(?!\*)|(?<=[\w)"])-|-(?![0-9]))*)
+    (?:(?P<literal>(?:{_STRING}')+|{_ESCAPED_STRING}'|-?{_NUMBER})|(?P<rest>.*))""",
     re.S | re.X,
 )
 _COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
@@ -53,6 +69,17 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
         if at > end:
             message = f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
             raise TooLarge(message)
+
+
+def split_literals(sql: str) -> tuple[list[str], list[str]]:
+    """Returns the pieces of a text, and the string or the signed number after each, which is "" after the last ones.
+    From a nested comment or a malformed token on, the rest is one piece."""
+    matches = _PIECE_AND_LITERAL.findall(sql)
+    return [piece + rest for piece, _, _, rest in matches], [literal for _, _, literal, _ in matches]
+
+
+def is_number(text: str) -> bool:
+    return text.removeprefix(".")[:1].isdigit()
 
 
 def split_statements(script: str, max_length: int = 0) -> list[list[Token]]:

@@ -127,7 +127,8 @@ class CodeExecutor(SpillingExecutor):
         return run
 
     async def _needs_another(self, run: CodeResult) -> bool:
-        """Values of sequences are taken last, so that a run on too few rows uses up none."""
+        """Values of sequences are taken last, so that a run on too few rows uses up none, and they rise in the order
+        in which statements get their locks."""
         found, discovery = run.found, self._discovery
         self._require_writing(run.writes_at_once)
         self._limit_lock_waits(run.lock_timeout_ms)
@@ -150,6 +151,7 @@ class CodeExecutor(SpillingExecutor):
         self._require_writing(run.writes or (notifies and not self._gathered.session))
         if self._end_peeking():
             return True
+        await self._lock_marked(found, self._rows)
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
             is_extended = not discovery.is_replayed and await ranges.extend_if_exhausted(found.seq_states)
@@ -196,7 +198,6 @@ class CodeExecutor(SpillingExecutor):
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
             self._bound.drawn = ranges.blocks()
-            await self._lock_marked(found, self._rows)
             await self._conclude(found, ranges)
         await self._write(found)
         if run.events and isinstance(access, LockingAccess):

@@ -298,7 +298,7 @@ class Executor:
         return await self._in_snapshot(access, partial(self._run_with_same_values, bounds), has_several_queries)
 
     async def _run_with_same_values(self, bounds: list[BoundStatement]) -> Results:
-        """A run in a new snapshot takes the values that the last one has drawn from sequences."""
+        """Code that runs again in a new snapshot takes the values that it has already drawn under its locks."""
         first = bounds[0]
         if first.drawn and first.gathered is not None and len(bounds) == 1:
             first.gathered.unused = first.drawn

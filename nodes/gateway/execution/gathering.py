@@ -103,6 +103,7 @@ class GatherExecutor:
         self._written_pages = 0
         self._needed = 0  # the rows that LIMIT and OFFSET take together
         self._row_marks: dict[int, list[Scan]] = {}  # the scans of a snapshot whose rows need locks, by table
+        self._locked: dict[int, PackedRows] = {}  # what `_lock_marked` has locked last
         self._note_row_marks()
 
     async def run(self) -> msgspec.Raw:
@@ -345,9 +346,10 @@ class GatherExecutor:
                 raise StalePlan(0)
             if found.error is not None and is_overflow(found.error):
                 raise StoreError.of(found.error)
+            if plan.sequences and not plan.skip_locked_scans and found.error is None:
+                await self._lock_marked(found, rows)  # values that are drawn under a lock rise in its order
             if await ranges.extend_if_exhausted(found.seq_states):
                 continue
-            self._bound.drawn = ranges.blocks()
             if found.locked or found.locked_files:
                 await self._lock_chosen(found, scans)
             if not await self._add_dependent_rows(found, rows):
@@ -361,9 +363,11 @@ class GatherExecutor:
         return await self._conclude(found, ranges)
 
     def _note_row_marks(self) -> None:
+        """Code may rely on a row that it does not write in the end, because a trigger or a handler prevents that."""
         for scan in self._plan.scans if self._reads.searches is not None else ():
-            if scan.has_row_mark and scan.wait != SKIP_LOCKED:
+            if (scan.has_row_mark or (scan.writes and self._plan.runs_code)) and scan.wait != SKIP_LOCKED:
                 self._row_marks.setdefault(scan.table, []).append(scan)
+                self._locked = {}  # its mode may be stronger
 
     async def _lock_marked(self, found: GatherResult, rows: list[dict[bytes, None]]) -> None:
         """Locks the rows of a snapshot that PostgreSQL has locked. Neither an error nor ON CONFLICT DO NOTHING tells
@@ -371,10 +375,15 @@ class GatherExecutor:
         plan = self._plan
         if self._reads.searches is None or (found.error is not None and NEEDS_LOCK in found.error.detail):
             return
+        if plan.sets_sequences and (plan.written or self._row_marks) and self._searched_tables():
+            raise SearchAbandoned  # a run in a new snapshot would repeat the setval
         chosen = {at: [found.touched[at]] if at in found.touched else list(rows[at]) for at in self._row_marks}
         if found.error is not None or plan.resolves_conflicts:
             searched = self._searched_tables()
             chosen.update({at: list(rows[at]) for at in plan.written if at in searched})
+        if chosen == self._locked:
+            return
+        self._locked = chosen
         read_plans = []
         for at, packed in chosen.items():
             table = plan.tables[at].table

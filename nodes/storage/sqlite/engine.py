@@ -154,7 +154,7 @@ class SqliteEngine(SqliteStore):
             found += self._main.read(f"SELECT max(_ts) FROM {definition.physical} WHERE {COMMITTED}")
         return max([int(ts or 0) for (ts,) in found])
 
-    def has_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool | None:
+    def may_have_changed(self, table: int, prefix: Sequence[Any], ts: int) -> bool:
         if not self._tables.is_materialized(table):
             return False
         definition = self._tables.layouts[table].table
@@ -166,9 +166,7 @@ class SqliteEngine(SqliteStore):
             ended = f"SELECT * FROM ({ended} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1)"
         sql = f"SELECT max(differs), count(*) FROM ({begun} UNION ALL {ended} LIMIT {MAX_COMPARED_VERSIONS})"
         ((differs, count),) = self._main.read(sql, (ts, *prefix))
-        if not differs and count == MAX_COMPARED_VERSIONS:
-            return None
-        return bool(differs)
+        return bool(differs) or count == MAX_COMPARED_VERSIONS
 
     # -- apply
     def commit(self) -> None:

@@ -46,6 +46,7 @@ STATEMENTS = [
     (SCAN, "SELECT value FROM lists JOIN members ON list = lists.id WHERE code = {key}"),
 ]
 AUTOCOMMIT, READ_COMMITTED = "", "BEGIN ISOLATION LEVEL READ COMMITTED"
+SERIALIZABLE = "BEGIN ISOLATION LEVEL SERIALIZABLE"
 
 
 class Workload:
@@ -61,7 +62,7 @@ class Workload:
         rng = Random(seed)
         with self._server.connect() as connection:
             while self.is_running:
-                self._transaction(connection, rng, rng.choice((AUTOCOMMIT, AUTOCOMMIT, "BEGIN", READ_COMMITTED)))
+                self._transaction(connection, rng, rng.choice((AUTOCOMMIT, AUTOCOMMIT, SERIALIZABLE, READ_COMMITTED)))
 
     def _begin(self) -> HistoryTxn:
         number = next(self._numbers)

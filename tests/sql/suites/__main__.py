@@ -58,7 +58,6 @@ def _reloaded(server: SqlServer, shadow: Database) -> Iterator[Outcome]:
 def _like_the_store(address: str) -> Database:
     with psycopg.connect(address, autocommit=True) as connection:
         connection.execute("CREATE DATABASE txstore")
-        connection.execute("ALTER DATABASE txstore SET default_transaction_isolation = serializable")
     return Database(f"{address} dbname=txstore")
 
 

@@ -1,9 +1,9 @@
 """Runs the permutations of a file of the isolation suite on the store and on PostgreSQL.
 
-Both default to SERIALIZABLE, but the store's readers take locks, so other steps wait or fail than in PostgreSQL. If the
-answers differ, PostgreSQL therefore runs the store's transactions one after the other, in each order that real time
-allows. One order must give all of the store's answers and its final rows. A transaction that has lost a conflict is
-left out, and its permutation is counted separately.
+Both default to READ COMMITTED, and must give the same answers. But under SERIALIZABLE the store's readers take locks,
+so other steps wait or fail than in PostgreSQL. If such a permutation differs, PostgreSQL runs the store's transactions
+one after the other, in each order that real time allows. One order must give all of the store's answers and its final
+rows. A transaction that has lost a conflict is left out, and its permutation is counted separately.
 """
 
 from __future__ import annotations
@@ -188,6 +188,13 @@ def _compare_outcomes(spec: Spec, permutation: list[str], ours: History, postgre
     theirs = _execute(spec, permutation, postgres)
     if theirs.tables == ours.tables and all(map(SuiteReply.equals, theirs.replies(), replies)):
         return Outcome(EQUAL, subject)
+    answers = [answer for transaction in ours.transactions for answer in transaction.answers]
+    if not any("serializable" in sql.lower() for sql, _ in answers):
+        pairs = zip(answers, theirs.replies(), strict=True)
+        wrong = [
+            f"{sql}\nPostgreSQL: {right}\nstore:      {own}" for (sql, own), right in pairs if not right.equals(own)
+        ]
+        return Outcome(DIFFERENT, subject, "\n".join(wrong) or f"PostgreSQL: {theirs.tables}\nstore: {ours.tables}")
     survivors = [
         each for each in ours.transactions if all(reply.error not in ("40001", "40P01") for _, reply in each.answers)
     ]

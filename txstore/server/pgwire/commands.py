@@ -12,7 +12,7 @@ from typing import NamedTuple
 from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import DDL, READ, UTILITY, classify, creates_temporary, locks_rows
 from txstore.protocol.database_commands import SETTING_ALIASES, setting_text
-from txstore.protocol.lexer import Token, is_long_string, name, split_statements, tokenize
+from txstore.protocol.lexer import Token, is_long_string, is_number, name, split_literals, split_statements, tokenize
 from txstore.server.pgwire.errors import sql_error
 
 MAX_CHARACTERS, MAX_PARAMETERS = 1_000_000, 32_000
@@ -27,7 +27,7 @@ _SESSION_FUNCTIONS = frozenset((
     "session_user", "current_database", "pg_listening_channels", "pg_cancel_backend",
     "pg_terminate_backend",
 ))  # fmt: skip
-CONSTANT = re.compile(r"[-+$'0-9]|[eE]'|(true|false|null)$")
+CONSTANT = re.compile(r"[-+$'.0-9]|[eE]'|(true|false|null)$")
 _PARAMETER = re.compile(r"\$[0-9]{1,9}")
 _ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
 _STRING = re.compile(
@@ -35,7 +35,11 @@ _STRING = re.compile(
     re.S,
 )
 _LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
-_CATALOG = re.compile(r"pg_(?!c_utf8)|information_schema|regclass|regtype|_description", re.I)
+_OFFSET = re.compile(r" *(?P<sign>[+-]?)(?P<hours>[0-9]{1,2})(?::(?P<minutes>[0-5][0-9])(?::00)?)? *")
+_CATALOG_NAMES = frozenset((
+    "information_schema", "regclass", "regtype", "to_regclass", "to_regtype", "to_regtypemod", "obj_description",
+    "col_description", "shobj_description",
+))  # fmt: skip
 _CONCURRENT = frozenset((kind, "concurrently") for kind in ("index", "table"))
 
 
@@ -117,15 +121,16 @@ def split(text: str) -> tuple[SqlCommand, ...]:
     """Leaves out empty statements. Raises BadRequest or TooLarge."""
     if len(text) > MAX_CHARACTERS:
         return tuple([_long_command(text, part) for part in split_statements(text, MAX_CHARACTERS)])
-    if (found := _cache.get(text)) is None:
-        found = _split(text)
-        if (
-            len(text) <= CACHED_CHARACTERS
-            and sum([2 + len(each.tokens + each.placeholders) for each in found]) < SHORT_TOKENS
-        ):
-            if len(_cache) >= CACHED_TEXTS:
-                _cache.clear()
-            _cache[text] = found
+    if len(text) > CACHED_CHARACTERS:
+        return _split(text)
+    if (found := _by_text.get(text)) is not None:
+        return found
+    shape = tuple(split_literals(text)[0])
+    if (known := _by_shape.get(shape)) is not None:
+        command, trailing = known
+        return (command._replace(sql=text[command.start : len(text) - trailing]),)
+    found = _split(text)
+    _remember(text, shape, found)
     return found
 
 
@@ -133,7 +138,20 @@ def _split(text: str) -> tuple[SqlCommand, ...]:
     return tuple([_command(text, part, 0) for part in split_statements(text)])
 
 
-_cache: dict[str, tuple[SqlCommand, ...]] = {}
+def _remember(text: str, shape: tuple[str, ...], found: tuple[SqlCommand, ...]) -> None:
+    """Django writes values into its texts. No value changes the command of a statement that only the store reads."""
+    if len(_by_text) + len(_by_shape) >= CACHED_TEXTS:
+        _by_text.clear()
+        _by_shape.clear()
+    if len(shape) + sum([2 + len(each.tokens + each.placeholders) for each in found]) >= SHORT_TOKENS:
+        return
+    _by_text[text] = found
+    if len(found) == 1 and found[0].kind != DDL and not (found[0].tokens or found[0].placeholders):
+        _by_shape[shape] = found[0], len(text) - found[0].start - len(found[0].sql)
+
+
+_by_text: dict[str, tuple[SqlCommand, ...]] = {}
+_by_shape: dict[tuple[str, ...], tuple[SqlCommand, int]] = {}  # with the number of characters after the statement
 
 
 def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
@@ -150,7 +168,8 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     rebased = tuple([Token(word, first - start, end - start) for word, first, end in selected])
     has_arguments = keywords[0] == "prepare" or tag in ("CREATE FUNCTION", "CREATE PROCEDURE")
     placeholders = tuple([each for each in rebased if _PARAMETER.fullmatch(each.text) and not has_arguments])
-    reads_catalogs, returns_rows = bool(_CATALOG.search(sql)), tag in ("SELECT", "CALL") or "returning" in keywords
+    reads_catalogs = any(map(_names_catalog, set(keywords)))
+    returns_rows = tag in ("SELECT", "CALL") or "returning" in keywords
     found = SqlCommand(
         sql, offset + start, kind, tag, placeholders, rebased if is_local else (), reads_catalogs, returns_rows
     )
@@ -162,6 +181,11 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
         found = found._replace(locks_rows=True)
     return found
+
+
+def _names_catalog(token: str) -> bool:
+    word = token.strip('"')
+    return word in _CATALOG_NAMES or (word.startswith("pg_") and word != "pg_c_utf8")
 
 
 def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
@@ -269,9 +293,10 @@ class TokenStream:
             _, start, end = self.command.tokens[self.at]  # its text is in lower case if it has dollar quotes
             self.at += 1
             return _string(self.command.sql[start:end])
-        if word in ("-", "+") or word[:1].isdigit():
-            number = self.take("-", "+").strip("+") + (self.next().lstrip("0") or "0")
-            return f"{number}.{self.next()}" if self.take(".") else number
+        if word in ("-", "+") or is_number(word):
+            sign = self.take("-", "+").strip("+")
+            number = self.next()
+            return sign + (number.lstrip("0") or "0" if number.isdigit() else number)
         return None if self.take("null") else self.name()
 
     def setting_name(self) -> str:
@@ -286,10 +311,21 @@ class TokenStream:
         """Returns None for the default."""
         values = list[str]()
         self.take("to", "=")
+        if name == "timezone" and self.take("interval"):
+            return self._zone_interval()
         if not (self.take("default") or (name == "timezone" and self.take("local"))):
             while not values or self.take(","):
                 values.append(self.value() or "")
         return setting_text(name, values) if values else None
+
+    def _zone_interval(self) -> str:
+        """Reads the standard's form of an offset, and returns its hours."""
+        found = _OFFSET.fullmatch(self.value() or "")
+        fields = self.take("hour to minute", "hour")
+        if found is None or (found["minutes"] is None and fields != "hour"):
+            raise NotSupported("this form of an interval as a time zone: write INTERVAL '+02:00' HOUR TO MINUTE")
+        minutes = 0 if fields == "hour" else int(found["minutes"])
+        return f"{found['sign']}{int(found['hours']) + minutes / 60:.2f}"
 
     def skip_parentheses(self) -> None:
         """Skips to the end of the parentheses whose beginning was just read."""

@@ -13,6 +13,7 @@ import signal
 import sys
 from collections import Counter
 from contextlib import suppress
+from weakref import WeakValueDictionary
 
 from django.conf import settings
 
@@ -56,6 +57,7 @@ class PgwireServer:
         # The connections that have not logged in, and their addresses.
         self._unauthenticated: dict[FrontendChannel, str] = {}
         self._sessions: dict[bytes, SqlSession] = {}  # by the key that cancels their statements
+        self._cancelling = WeakValueDictionary[str, asyncio.Lock]()  # by address
         self._users: dict[int, UserState] = {}
         self._options: dict[str, object] = {}
         self._cluster: AsyncCluster | None = None
@@ -131,7 +133,7 @@ class PgwireServer:
             tls = self._certificate and self._certificate.read()
             parameters = await startup.negotiate(channel, tls, self._requires_tls)
             if isinstance(parameters, startup.CancelRequest):
-                await self._cancel(parameters.key)
+                await self._cancel(parameters.key, normalize_address(channel.address))
                 return
             account = await startup.authenticate(channel, parameters, tls)
             if account.name == ADMIN_USER:
@@ -142,14 +144,16 @@ class PgwireServer:
         self._unauthenticated.pop(channel, None)
         await self._run_session(channel, self._admit(account), database, startup.startup_settings(parameters))
 
-    async def _cancel(self, key: bytes) -> None:
+    async def _cancel(self, key: bytes, address: str) -> None:
         """A load balancer may send the request to another server than that of its session."""
         pid = int.from_bytes(key[:4], "big")
         if key in self._sessions:
             self._sessions[key].cancel()
         elif secrets.compare_digest(key, admin_client.cancel_key(pid)):
-            with suppress(StoreError):  # the protocol has no answer
-                await admin_client.signal(admin_client.CANCEL, pid)
+            # A key outlives its session, so its holder must not be able to crowd out the others.
+            async with self._cancelling.setdefault(address, asyncio.Lock()):
+                with suppress(StoreError):  # the protocol has no answer
+                    await admin_client.signal(admin_client.CANCEL, pid)
 
     async def _require_cluster(self) -> None:
         """Refuses sessions until the cluster has been bootstrapped."""

@@ -61,7 +61,7 @@ def check_locked(
                 ts = state.engine.read_timestamp(table, fragment.unchanged_since)
                 has_changed = active.last_commits[table] > ts and not fragment.is_insert
             else:  # a new entry of an index leads to a row, which the next step compares
-                has_changed = _has_changed(state, fragment, table, prefixes) is True
+                has_changed = _has_changed(state, fragment, table, prefixes, counts_new_entries=False)
             if has_changed:
                 return concurrent_update().info
     except StoreError as error:
@@ -72,7 +72,7 @@ def check_locked(
 def check_searched(state: ShardState, fragment: Fragment) -> None:
     """Raises a StoreError unless the ranges of a snapshot read are certainly `unchanged_since` an earlier snapshot."""
     for table, prefixes in _by_table(_searched(fragment)).items():
-        if _has_changed(state, fragment, table, prefixes) is not False:
+        if _has_changed(state, fragment, table, prefixes, counts_new_entries=True):
             raise concurrent_update()
 
 
@@ -87,9 +87,10 @@ def _by_table(resources: Sequence[Resource]) -> dict[int, list[bytes]]:
     return prefixes
 
 
-def _has_changed(state: ShardState, fragment: Fragment, table_id: int, prefixes: list[bytes]) -> bool | None:
-    """A large range counts as changed if its table has. Returns None for a large range of an index that has lost no
-    entry, but may have got some."""
+def _has_changed(
+    state: ShardState, fragment: Fragment, table_id: int, prefixes: list[bytes], counts_new_entries: bool
+) -> bool:
+    """A large range counts as changed if its table may have changed."""
     engine = state.engine
     table = engine.table(table_id)
     if table is None or table_id == CATALOG_TABLE or not (table.kind == TABLE or table.is_stored_index):
@@ -98,12 +99,7 @@ def _has_changed(state: ShardState, fragment: Fragment, table_id: int, prefixes:
         raise SnapshotTooOld("the statement's snapshot has expired; run its transaction again")
     state.flush_for([replace(fragment, point=False, writes=False)])
     ts = engine.read_timestamp(table_id, fragment.unchanged_since)
-    is_table_changed = engine.last_change(table_id) > ts
-    if not is_table_changed and table.kind == TABLE:
+    if engine.last_change(table_id) <= ts and not (table.is_stored_index and counts_new_entries):
         return False
     key_types = [table.columns[at].type for at in table.primary_key]
-    for prefix in prefixes:
-        has_changed = engine.has_changed(table_id, keys.decode(key_types, prefix), ts)
-        if has_changed is not False:
-            return is_table_changed or has_changed
-    return False
+    return any(engine.may_have_changed(table_id, keys.decode(key_types, prefix), ts) for prefix in prefixes)
