@@ -18,7 +18,7 @@ from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
 from txstore.protocol.lexer import split_literals
 
-MAX_LITERALS, MAX_ELEMENTS = 1_000, 200
+MAX_ELEMENTS = 200
 MAX_JSON_CONTAINERS = 5_000
 STRING, INET, INTERVAL = "string", "INET", "INTERVAL"
 
@@ -46,9 +46,7 @@ class SplitText:
     __slots__ = ("kinds", "literals", "pieces")
 
     def __init__(self, sql: str) -> None:
-        pieces, literals = split_literals(sql)
-        self.pieces = pieces if len(pieces) <= MAX_LITERALS else [sql]
-        self.literals = literals if len(pieces) <= MAX_LITERALS else [""]
+        self.pieces, self.literals = split_literals(sql)
         self.kinds = [literal and _kind(literal) for literal in self.literals]
 
     def shape(self) -> int:

@@ -146,6 +146,7 @@ class Scan(msgspec.Struct, array_like=True):
     first_count: int = 1
     planning: int = 0  # the number of its plan within a run of code, if a probe has counted these
     has_row_mark: bool = False  # FOR UPDATE or FOR SHARE locks its rows
+    is_key_share: bool = False  # that mark is FOR KEY SHARE
 
 
 class TopN(msgspec.Struct, array_like=True):

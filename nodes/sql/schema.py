@@ -430,6 +430,7 @@ class RowLocks(msgspec.Struct, array_like=True, frozen=True):
     limit: int = -1
     peeks: bool = False
     is_page: bool = False
+    is_key_share: bool = False  # a search of a snapshot could do with a weaker lock
 
 
 ALL_CHANGES, DELETES, UPSERTS, FIRST_ROWS, LAST_ROWS = range(5)

@@ -37,3 +37,13 @@ def database(postgres: str) -> Iterator[str]:
         admin.execute("CREATE DATABASE protocol")
         yield f"{postgres} dbname=protocol options='-c timezone=UTC'"
         admin.execute("DROP DATABASE protocol WITH (FORCE)")
+
+
+@pytest.fixture(scope="module")
+def serializable(server: SqlServer) -> Iterator[None]:
+    """Makes that level the default of new sessions, for a file whose conflicts come from the locks of reads."""
+    with server.connect() as admin:
+        admin.execute("ALTER DATABASE txstore SET default_transaction_isolation = serializable")
+    yield
+    with server.connect() as admin:
+        admin.execute("ALTER DATABASE txstore RESET default_transaction_isolation")

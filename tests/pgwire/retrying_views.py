@@ -48,8 +48,10 @@ def fail_after_the_commit() -> None:
 if __name__ == "__main__":
     database = {name.upper(): value for name, value in json.loads(sys.argv[1]).items()}
     database |= {"ENGINE": "django.db.backends.postgresql", "NAME": "txstore"}
-    committed = database | {"OPTIONS": {"isolation_level": psycopg.IsolationLevel.READ_COMMITTED}}
-    settings.configure(DATABASES={"default": database, "committed": committed})
-    compete("default")
-    compete("committed")
+    databases = {"default": database}
+    for level in psycopg.IsolationLevel.REPEATABLE_READ, psycopg.IsolationLevel.SERIALIZABLE:
+        databases[level.name] = database | {"OPTIONS": {"isolation_level": level}}
+    settings.configure(DATABASES=databases)
+    for alias in databases:
+        compete(alias)
     fail_after_the_commit()

@@ -45,7 +45,7 @@ def test_definitions_are_shown_as_they_were_written(connection: Connection) -> N
 def test_other_sessions_do_not_change_the_ids_of_a_dump(server: SqlServer, connection: Connection) -> None:
     connection.execute("CREATE TABLE dumped (a int)")
     with server.connect(application_name="pg_dump") as dump:
-        dump.execute("SET search_path = ''; BEGIN READ ONLY")
+        dump.execute("SET search_path = ''; BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         ((id,),) = dump.execute("SELECT 'public.dumped'::regclass::oid")
         connection.execute("DROP TABLE dumped")
         connection.execute("SELECT count(*) FROM pg_class")

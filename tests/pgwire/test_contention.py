@@ -121,7 +121,7 @@ def test_the_holder_of_an_advisory_lock_does_not_queue_behind_requests_that_wait
 
 def test_a_deadlock_has_its_sqlstate_and_the_admin_has_its_statements(server: SqlServer) -> None:
     with server.connect() as older, server.connect() as younger, ThreadPoolExecutor() as pool:
-        older.execute(f"BEGIN; {TAKE.format(1)}")
+        older.execute(f"BEGIN ISOLATION LEVEL SERIALIZABLE; {TAKE.format(1)}")
         younger.execute(f"BEGIN; {TAKE.format(2)}")
         (victim,) = younger.execute("SHOW txstore.transaction").fetchone()
         waiting = pool.submit(older.execute, READ.format(2))
@@ -165,6 +165,10 @@ def test_the_level_is_chosen_as_in_postgresql(server: SqlServer, database: str) 
 def test_django_chooses_the_level_and_retries_with_a_decorator(server: SqlServer) -> None:
     command = [sys.executable, "-m", "tests.pgwire.retrying_views", json.dumps(server.options())]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert done.stdout.splitlines() == ["default: 3 runs, 2 sold", "committed: 2 runs, 2 sold", "hook: 1 run"], (
-        done.stderr
-    )
+    expected = [
+        "default: 2 runs, 2 sold",
+        "REPEATABLE_READ: 3 runs, 2 sold",
+        "SERIALIZABLE: 3 runs, 2 sold",
+        "hook: 1 run",
+    ]
+    assert done.stdout.splitlines() == expected, done.stderr

@@ -143,7 +143,7 @@ def test_explain_does_not_count_the_rows_behind_a_barrier(admin, mallory):
 
 def test_a_later_grant_does_not_show_a_dropped_column_in_the_past(server, admin, mallory):
     def snapshot() -> str:
-        admin.execute("BEGIN READ ONLY; TABLE people")
+        admin.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; TABLE people")
         return admin.execute("SHOW txstore.snapshot; COMMIT").fetchone()[0]
 
     admin.execute("""CREATE TABLE people AS SELECT 1 AS id, 'secret' AS private;
@@ -264,7 +264,7 @@ def test_no_size_counts_the_rows_behind_a_barrier(admin, mallory):
 
 def test_a_role_cannot_hold_off_its_revoke(admin, mallory):
     admin.execute("CREATE TABLE shared (id int PRIMARY KEY); GRANT SELECT ON shared TO PUBLIC")
-    mallory.execute("BEGIN; TABLE shared")
+    mallory.execute("BEGIN ISOLATION LEVEL SERIALIZABLE; TABLE shared")
     admin.execute("REVOKE SELECT ON shared FROM PUBLIC")
     with pytest.raises(psycopg.errors.SerializationFailure):
         mallory.execute("COMMIT")

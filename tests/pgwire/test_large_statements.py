@@ -43,6 +43,7 @@ SCHEMA = (
         FROM generate_series(1, 400) AS n""",
     "INSERT INTO keyless SELECT n % 7, 'same' FROM generate_series(1, 400) AS n",
 )
+UNDER_LOCKS = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"  # and so without the cached tables
 READS = (
     "SELECT id FROM purchase WHERE data @> '{\"ref\": 377}' LIMIT 20",
     "SELECT country, sum(total) FROM purchase JOIN customer AS c ON c.id = customer GROUP BY 1 ORDER BY 1",
@@ -101,6 +102,7 @@ def test_a_large_read_works_on_a_snapshot_and_under_locks(both, sql):
     ours, theirs = both
     assert answer(ours, sql) == answer(theirs, sql)
     with ours.transaction():
+        ours.execute(UNDER_LOCKS)
         assert answer(ours, sql) == answer(theirs, sql)
 
 
@@ -203,6 +205,7 @@ def test_the_ends_of_a_table_take_one_row_of_each_shard(both, sql):
     ours, theirs = both
     assert answer(ours, sql) == answer(theirs, sql)
     with ours.transaction():
+        ours.execute(UNDER_LOCKS)
         counts = re.findall(r"Read purchase.*?rows=(\d+)", str(answer(ours, f"EXPLAIN {sql}")))
     assert max(map(int, counts)) == 2
 
@@ -220,6 +223,7 @@ def test_only_a_timeout_that_the_client_has_set_limits_a_schema_change():
 def test_lookups_in_a_spilled_table_use_its_key(both):
     ours, _ = both
     with ours.transaction():
+        ours.execute(UNDER_LOCKS)
         _, lines = answer(ours, "EXPLAIN SELECT (SELECT p FROM purchase p WHERE id = n) FROM generate_series(1, 9) n")
     assert "temporary files" in str(lines)
     assert "using purchase_pkey" in str(lines)

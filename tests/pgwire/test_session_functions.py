@@ -63,7 +63,7 @@ def test_a_writer_finds_its_tables_by_their_owner(connection: psycopg.Connection
 def test_expressions_and_catalogs_know_the_session(server: SqlServer, connection: psycopg.Connection[Any]) -> None:
     expected = {
         "upper(current_setting('application_name'))": "IT'S ME",
-        "current_setting('transaction_isolation') || current_setting('transaction_read_only')": "serializableon",
+        "current_setting('transaction_isolation') || current_setting('transaction_read_only')": "read committedon",
         "setting FROM pg_settings WHERE name = 'statement_timeout'": "120000",
         "count(*) FROM pg_settings WHERE name = 'fsync'": 0,
         "max(datname) FROM pg_database WHERE has_database_privilege(datname, 'connect')": "txstore",

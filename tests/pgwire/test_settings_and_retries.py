@@ -18,6 +18,8 @@ from tests.support.tiers import long, sampled
 from tests.support.waiting import eventually
 from txstore.server.pgwire.wire.messages import framed
 
+pytestmark = pytest.mark.usefixtures("serializable")
+
 Connection = psycopg.Connection[Any]
 
 BLOCKED = "UPDATE t SET n = 2 WHERE id = 1"

@@ -32,7 +32,7 @@ def reader(server: SqlServer, connection: Connection) -> Iterator[Connection]:
     connection.execute(SCHEMA)
     connection.execute("INSERT INTO snap.t SELECT g, g, -1, 'low' FROM generate_series(1, 10) AS g")
     with server.connect() as reader:
-        reader.execute("BEGIN READ ONLY")
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         yield reader
     connection.execute("DROP SCHEMA IF EXISTS snap CASCADE")
 
@@ -93,6 +93,6 @@ def test_pages_and_exports_keep_the_schema_of_their_snapshot(server: SqlServer, 
 def test_a_view_looks_up_names_in_the_snapshot(server: SqlServer, connection: psycopg.Connection[Any]) -> None:
     connection.execute("CREATE TABLE sought (); CREATE VIEW seeking AS SELECT to_regclass('sought')::text")
     with server.connect() as reader:
-        reader.execute("BEGIN READ ONLY; TABLE sought")
+        reader.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; TABLE sought")
         connection.execute("DROP TABLE sought")
         assert reader.execute("TABLE seeking").fetchall() == [("sought",)]

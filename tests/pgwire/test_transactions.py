@@ -57,7 +57,7 @@ def test_a_parameter_of_a_declared_type_still_finds_its_row_by_key(connection: C
 
 def test_a_read_only_transaction_reads_one_snapshot_without_locks(server: SqlServer, connection, table: str) -> None:
     with server.connect() as other:
-        connection.execute("BEGIN READ ONLY")
+        connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         assert scalar(connection, f"SELECT balance FROM {table} WHERE id = 1") == 100
         other.execute(f"UPDATE {table} SET balance = 0")
         assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 1000
@@ -68,7 +68,7 @@ def test_a_read_only_transaction_reads_one_snapshot_without_locks(server: SqlSer
 def test_the_loser_of_a_deadlock_gets_40p01(server: SqlServer, connection: Connection, table: str) -> None:
     with server.connect() as younger, ThreadPoolExecutor(1) as pool:
         for each in (connection, younger):
-            each.execute(f"BEGIN; SELECT sum(balance) FROM {table}")
+            each.execute(f"BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT sum(balance) FROM {table}")
         older = pool.submit(connection.execute, f"UPDATE {table} SET balance = 0 WHERE id = 1; COMMIT")
         with pytest.raises(errors.DeadlockDetected):
             younger.execute(f"UPDATE {table} SET balance = 0 WHERE id = 2; COMMIT")
@@ -182,12 +182,12 @@ def test_a_write_whose_columns_have_changed_does_not_happen(server: SqlServer, c
 
 def test_copy_out_belongs_to_the_transaction_of_its_query(server: SqlServer, connection, table: str) -> None:
     with server.connect() as other, closing(RawConnection(other)) as raw:
-        raw.send(query(f"COPY {table} TO STDOUT; BEGIN"))
+        raw.send(query(f"SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; COPY {table} TO STDOUT; BEGIN"))
         with pytest.raises(errors.LockNotAvailable):
             connection.execute(f"SELECT * FROM {table} FOR UPDATE NOWAIT")
 
 
-@pytest.mark.parametrize("begin", [long(""), "BEGIN", long("BEGIN READ ONLY")])
+@pytest.mark.parametrize("begin", [long(""), "BEGIN", long("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")])
 def test_many_rows_go_in_and_come_out(connection: Connection, table: str, begin: str) -> None:
     with connection.cursor().copy(f"COPY {table} FROM STDIN") as copy:
         copy.write("".join(f"{number}\t1\n" for number in range(11, 12_001)))

@@ -76,6 +76,16 @@ def test_locking_a_row_that_has_changed_fails_only_its_statement(stage: Family) 
     assert stage.rows(SUM) == [[6]]
 
 
+def test_for_key_share_minds_only_that_its_row_is_still_there(stage: Family) -> None:
+    txn = with_snapshot(stage)
+    stage.rows("UPDATE child SET n = 1")
+    stage.rows("DELETE FROM child WHERE id = 2")
+    assert txn.rows("SELECT n FROM child WHERE id = 1 FOR KEY SHARE") == [[0]]
+    assert sqlstate_of(txn, "SELECT FROM child FOR KEY SHARE") == "40001"
+    stage.rows("UPDATE child SET n = 2 WHERE id = 1")
+    assert stage.query("DELETE FROM child WHERE id = 1", 1).info.sqlstate == "55P03"
+
+
 def test_a_waiting_update_goes_on_if_the_holder_rolls_back(stage: Family) -> None:
     holder = with_snapshot(stage)
     waiter = with_snapshot(stage)

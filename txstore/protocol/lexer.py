@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from txstore.errors import TooLarge
 
 LONG_STRING = 2_000  # characters
+MAX_LITERALS = 1_000
 
 _CREATES_ROUTINE = re.compile("create (or replace )?(function|procedure)")
 _LINE_COMMENT = r"--[^\r\n]*+"
@@ -29,7 +31,7 @@ _TOKEN = re.compile(
 _PIECE_AND_LITERAL = re.compile(
     rf"""(?P<piece>(?:[^\w$"'./-]++|{_QUOTED_NAME}"|{_DOLLAR_STRING}|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.(?![0-9])
     |{_LINE_COMMENT}|/\*(?:(?!/\*).)*?\*/|/(?!\*)|(?<=[\w)"])-|-(?![0-9]))*)
-    (?:(?P<literal>(?:{_STRING}')+|{_ESCAPED_STRING}'|-?{_NUMBER})|(?P<rest>.*))""",
+    (?:(?P<literal>(?:(?:{_STRING}')+|{_ESCAPED_STRING}')(?!')|-?{_NUMBER})|(?P<rest>.*))""",
     re.S | re.X,
 )
 _COMMENT_EDGE = re.compile(r"/\*|\*/|\Z")
@@ -72,9 +74,13 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
 
 
 def split_literals(sql: str) -> tuple[list[str], list[str]]:
-    """Returns the pieces of a text, and the string or the signed number after each, which is "" after the last ones.
-    From a nested comment or a malformed token on, the rest is one piece."""
-    matches = _PIECE_AND_LITERAL.findall(sql)
+    """Returns the pieces of a text, and the string or the signed number after each, which is "" after the last one.
+    From a nested comment or a malformed token on, the rest is one piece. So is a text with too many literals."""
+    matches = [match.groups("") for match in islice(_PIECE_AND_LITERAL.finditer(sql), MAX_LITERALS + 2)]
+    if len(matches) > 1 and not matches[-2][2]:
+        matches.pop()  # the pattern also matches the nothing after the last piece
+    if len(matches) > MAX_LITERALS:
+        return [sql], [""]
     return [piece + rest for piece, _, _, rest in matches], [literal for _, _, literal, _ in matches]
 
 

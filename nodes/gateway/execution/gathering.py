@@ -27,6 +27,7 @@ from typing import Any
 import msgspec
 
 from nodes.core.limits import is_overflow
+from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.base.cursors import seal, unseal
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.execution.access import LockingAccess, SearchAbandoned, SnapshotAccess, TxnSnapshotAccess
@@ -48,6 +49,7 @@ from nodes.postgres.restoring import RestoreRows
 from nodes.postgres.spilled import ChosenRows, EvaluateSpilled
 from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
 from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
 from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
@@ -390,7 +392,11 @@ class GatherExecutor:
             context = self._locking_context(at)
             parts = await self._reads.compute(RereadRows(context, table, packed))
             read_plans.append(ReadPlan(context, table, parts, "by key"))
-        await self._reads.fetch(read_plans)
+        for read_plan, locked in zip(read_plans, await self._reads.fetch(read_plans), strict=True):
+            if read_plan.context.row_mode == "KS":  # its rows may have changed, but must still be there
+                values = sum([len(fragment.params) for part in read_plan.parts.values() for fragment in part])
+                if sum([batch.found for batch in locked.batches]) < values // len(read_plan.table.primary_key):
+                    raise concurrent_update()
 
     def _searched_tables(self) -> set[int]:
         return {scan.table for scan in self._plan.scans if scan.wait != SKIP_LOCKED}
@@ -400,6 +406,9 @@ class GatherExecutor:
         marks = self._row_marks.get(table) or [Scan(table)]
         strongest = max(marks, key=lambda scan: (scan.writes, not scan.row_mode))
         wait = NOWAIT if any(scan.wait == NOWAIT for scan in marks) else WAIT
+        has_other_keys = any(detail_of(index).is_unique for index in self._plan.tables[table].indexes)
+        if all(scan.is_key_share for scan in marks) and not has_other_keys:  # KS keeps only the primary key
+            return msgspec.structs.replace(self._context, wait=wait, row_mode="KS")
         return msgspec.structs.replace(self._context, writes=strongest.writes, wait=wait, row_mode=strongest.row_mode)
 
     async def _conclude(self, found: GatherResult, ranges: SequenceRanges) -> GatherResult:

@@ -18,7 +18,7 @@ from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import LockingAccess, SearchAbandoned, SnapshotAccess, TxnSnapshotAccess
 from nodes.sql.plan import BoundStatement, InlineUpdate
-from nodes.sql.schema import SKIP_LOCKED
+from nodes.sql.schema import SKIP_LOCKED, Fragment
 from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
 
@@ -55,10 +55,13 @@ def searches_by_key(bound: BoundStatement) -> bool:
     """Returns whether it searches, but locks no range."""
     if bound.gathered is not None:
         return isinstance(bound.gathered.plan.inline, InlineUpdate)
-    return has_pushed_search(bound) and all(
-        fragment.point or (fragment.rows is not None and fragment.rows.wait == SKIP_LOCKED)
-        for fragment in bound.fragments.values()
-    )
+    return has_pushed_search(bound) and all(map(_locks_only_rows, bound.fragments.values()))
+
+
+def _locks_only_rows(fragment: Fragment) -> bool:
+    if fragment.rows is None:
+        return fragment.point
+    return fragment.rows.wait == SKIP_LOCKED or (fragment.point and not fragment.rows.is_key_share)
 
 
 def has_pushed_search(bound: BoundStatement) -> bool:

@@ -123,7 +123,8 @@ class NestedPlanner(GatherPlanner):
             scan.planning = planning
         if len(scans) == 1 and _is_lookup(scans[0]) and not planning:
             (scan,) = scans
-            kind = scan.table, scan.writes, scan.row_mode, scan.has_row_mark, *[each.compared for each in scan.equal]
+            locking = scan.writes, scan.row_mode, scan.has_row_mark, scan.is_key_share
+            kind = scan.table, *locking, *[each.compared for each in scan.equal]
             self._lookups.setdefault(kind, []).extend(scans if self._is_new(scans) else ())
         elif self._is_new(scans):
             self._append(scans, collector.covered)

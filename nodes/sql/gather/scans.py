@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
-from nodes.sql.pushdown.planner import FOR_NO_KEY_UPDATE, KINDS, WAITS
+from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, WAITS
 from nodes.sql.schema import SKIP_LOCKED, TEXT, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values import collations, types
@@ -175,6 +175,7 @@ class ScanCollector:
         for mark in self.statement["rowMarks"] or ():
             if mark["rti"] == at and mark["strength"] != "0":
                 scan.has_row_mark = True
+                scan.is_key_share = int(mark["strength"]) == FOR_KEY_SHARE and not scan.writes
                 scan.row_mode = "NX" if int(mark["strength"]) == FOR_NO_KEY_UPDATE else ""
                 scan.writes, scan.wait = (
                     scan.writes or int(mark["strength"]) >= FOR_NO_KEY_UPDATE,

@@ -126,6 +126,7 @@ def _within_key_limit(key_columns: Sequence[int], equalities: Equalities) -> boo
 
 GATHERED = "gathered"
 WAITS = {"0": schema.WAIT, "1": schema.SKIP_LOCKED, "2": schema.NOWAIT}  # PostgreSQL's LockWaitPolicy
+FOR_KEY_SHARE = 1
 FOR_NO_KEY_UPDATE = 3  # PostgreSQL's LockClauseStrength, from which on a lock is exclusive
 
 
@@ -307,7 +308,7 @@ def _locking(query: Node) -> schema.RowLocks | None:
     for mark in query["rowMarks"] or ():
         strength = int(mark["strength"])  # FOR KEY SHARE returns other columns too, so it needs S
         mode = "S" if strength < FOR_NO_KEY_UPDATE else "NX" if strength == FOR_NO_KEY_UPDATE else "X"
-        return schema.RowLocks(mode, WAITS[mark["waitPolicy"]], 0)
+        return schema.RowLocks(mode, WAITS[mark["waitPolicy"]], 0, is_key_share=strength == FOR_KEY_SHARE)
     return None
 
 

@@ -140,6 +140,7 @@ def test_a_cluster_of_0_4_0_that_was_killed_under_load_opens_in_place_and_cannot
         url = f"postgresql://clerk:from-the-release-before@{HOST}:{variables['TXSTORE_SQL_PORT']}/txstore"
         with psycopg.connect(url) as connection:
             assert connection.execute("SELECT count(*) FROM audit.changes").fetchone() == (1,)  # by the trigger
+            assert connection.execute("SHOW transaction_isolation").fetchone() == ("serializable",)
         assert log_errors(data_dir.path) == []
     finally:
         terminate(up)
@@ -154,6 +155,10 @@ def test_a_backup_of_0_4_0_is_restored(tmp_path: Path, name: str) -> None:
         web.prepare()
         web.manage("restore")
         check_goods(client)
+        client.execute("CREATE DATABASE later")
+        levels = {each.name: each.settings["default_transaction_isolation"] for each in client.databases()}
+        assert levels.pop("later") == "read committed"
+        assert set(levels.values()) == {"serializable"}
 
 
 def test_a_form_from_before_0_4_0_is_refused_by_name_and_0_4_0_can_go_on(tmp_path: Path) -> None:

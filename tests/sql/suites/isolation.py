@@ -115,6 +115,16 @@ def _set_up(spec: Spec, database: Database) -> SuiteReply:
         return next((reply for reply in map(session.query, spec.setup) if reply.error), SuiteReply())
 
 
+def _leave_out_refused(spec: Spec, store: Database) -> bool:
+    """Removes what the store refuses from the setup, and all that fails after it. Returns whether there was any."""
+    with closing(store.reset()) as session:
+        replies = [session.query(sql) for sql in spec.setup]
+    is_refused = next((reply.is_refusal for reply in replies if reply.error), False)
+    if is_refused:
+        spec.setup = [sql for sql, reply in zip(spec.setup, replies, strict=True) if not reply.error]
+    return is_refused
+
+
 def _tables(database: Database) -> dict[str, list[str]]:
     with closing(SuiteSession(database.address)) as session:
         return {
@@ -210,8 +220,13 @@ def run(path: Path, store: Database, postgres: Database, count: int) -> Iterator
     spec, failure = parse(path.read_text()), SuiteReply()
     sessions = [list(names) for _, names in itertools.groupby(spec.steps, lambda name: spec.steps[name].session)]
     permutations = spec.permutations or list(_interleavings(sessions))
+    is_partial = _leave_out_refused(spec, store)
     for permutation in random.Random(0).sample(permutations, min(count, len(permutations))):
         if failure.error or (failure := _set_up(spec, store)).error:
-            yield Outcome(SETUP_REFUSED if failure.is_refusal else DIFFERENT, " ".join(permutation), str(failure))
+            yield Outcome(DIFFERENT, " ".join(permutation), str(failure))
+            continue
+        ours = _execute(spec, permutation, store)
+        if is_partial and any(reply.error == "42P01" for reply in ours.replies()):
+            yield Outcome(SETUP_REFUSED, " ".join(permutation))
         else:
-            yield _compare_outcomes(spec, permutation, _execute(spec, permutation, store), postgres)
+            yield _compare_outcomes(spec, permutation, ours, postgres)

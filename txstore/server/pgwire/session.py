@@ -212,7 +212,9 @@ class SqlSession:
         """Returns whether it has committed. Cursors end too, unless they are held."""
         is_committed = False
         try:
-            if commits:
+            if commits and self.transactions.block is None:  # its only statement has committed by itself
+                is_committed = True
+            elif commits:
                 await self.transactions.fire_triggers()
                 is_committed = await self.notifications.commit()
             else:

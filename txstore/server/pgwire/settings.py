@@ -216,6 +216,7 @@ class SessionSettings:
         )
         if new := self._values.keys() - self._defaults.keys():
             self._defaults = self._defaults | dict.fromkeys(new, "")
+        self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         timeout_ms = _milliseconds(self["statement_timeout"])
         is_explicit = "statement_timeout" in self._values

@@ -77,7 +77,8 @@ def check_searched(state: ShardState, fragment: Fragment) -> None:
 
 
 def _searched(fragment: Fragment) -> list[Resource]:
-    return [(lock.table, lock.key) for lock in fragment.locks if not lock.is_intention]
+    """FOR KEY SHARE relies on no version of its rows."""
+    return [(lock.table, lock.key) for lock in fragment.locks if not lock.is_intention and lock.mode != "KS"]
 
 
 def _by_table(resources: Sequence[Resource]) -> dict[int, list[bytes]]:

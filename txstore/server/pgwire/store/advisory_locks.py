@@ -120,6 +120,8 @@ class AdvisoryLocks:
 
     async def release_unused(self, spared: Container[str] = ()) -> bool:
         """Returns whether there were such locks. If no node answers, their leases just expire."""
+        if not self._held:
+            return False
         unused = [key for key, held in self._held.items() if not held.uses.total() and key not in spared]
         deadline = asyncio.get_running_loop().time() + TTL_S
         for key in unused:

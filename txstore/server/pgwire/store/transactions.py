@@ -342,7 +342,7 @@ class TransactionManager:
 
     def _snapshot_scope(self, block: TransactionBlock | None) -> TransactionBlock:
         """Returns the block that keeps the snapshot of a statement, which may be one just for that statement."""
-        if block is not None and (block.snapshot or not self._is_read_committed or self._reads_past()):
+        if block is not None and (block.snapshot or not self._is_read_committed or self._settings.reads_past):
             return block
         return TransactionBlock(self._settings.saved(), block is not None or self._is_read_only())
 
@@ -575,11 +575,8 @@ class TransactionManager:
     def _is_read_only(self) -> bool:
         return self._must_only_read() or self._settings[guc.READ_ONLY] == "on"
 
-    def _reads_past(self) -> bool:
-        return bool(self._settings[guc.AS_OF]) or self._settings[guc.STALENESS] != "0"
-
     def _must_only_read(self) -> bool:
-        return bool(self._reads_past() or self._settings[guc.SHARD] or not self._user.account.may_write)
+        return bool(self._settings.reads_past or self._settings[guc.SHARD] or not self._user.account.may_write)
 
     def require_writer(self) -> None:
         if not self._user.account.may_write:

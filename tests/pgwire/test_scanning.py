@@ -1,0 +1,61 @@
+"""The SQL server reads a text by its tokens, and gives texts that differ only in their values the same command."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+
+import pytest
+
+from tests.pgwire.sessions import differences
+from txstore.errors import BadRequest
+from txstore.server.pgwire import commands
+
+PIECES = (
+    " ", " ", ";", ",", "-", ".", "e", "a", '"', "'", "$", "$a$", "--", "\n", "/*", "*/", "\\", "(", ")", " into ",
+    " for update", " returning ", "{}", "{}", "{}", " {} ",
+)  # fmt: skip
+VALUES = (
+    "1",
+    "-22",
+    "1.",
+    ".5",
+    "1e5",
+    "1.into",
+    "'x'",
+    "';'",
+    "'--'",
+    "'*/'",
+    "'$a$'",
+    "e'\\''",
+    "'\\'",
+    "'\"'",
+    "'\n'",
+)
+
+
+def test_a_cached_shape_gives_the_command_that_scanning_would() -> None:
+    rng = random.Random(0)
+    for _ in range(3_000):
+        template = "SELECT " + "".join(rng.choices(PIECES, k=rng.randint(1, 7)))
+        for _ in range(4):
+            text = template.format(*rng.choices(VALUES, k=7))
+            with suppress(BadRequest):  # the number of a parameter is too high
+                assert commands.split(text) == commands._split(text), text
+
+
+@pytest.mark.parametrize("column", ["jpg_url", "long_description", "'pg_class'"])
+def test_a_part_of_a_name_or_a_value_is_not_taken_for_a_catalog(column: str) -> None:
+    assert not commands.split(f"SELECT {column} FROM t")[0].may_read_catalogs
+
+
+def test_settings_take_the_numbers_and_intervals_of_postgresql(server, database):
+    script = """
+        SET a.b = .5; SHOW a.b
+        SET a.b = -1.5e-3; SHOW a.b
+        SET a.b = 0.50; SHOW a.b
+        SET TIME ZONE INTERVAL '+02:00' HOUR TO MINUTE; SELECT to_timestamp(0), current_setting('timezone')
+        SET TIME ZONE INTERVAL '-03:20'; SHOW timezone
+        SET TIME ZONE INTERVAL '5:30' HOUR; SHOW timezone
+    """
+    assert not differences(server, database, script)
