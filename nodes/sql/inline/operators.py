@@ -214,7 +214,7 @@ class SelectRun:
     def __init__(self, inline: InlineSelect, gathered: GatherStatement, context: ReadContext) -> None:
         self.row_count = 0
         self.result: list[Row] = []
-        self._inline = inline
+        self._inline_plan = inline
         self._gathered = gathered
         self._context = context
         self._top_limit = 0  # of the scan that gives the order for a LIMIT; 0 means all its rows
@@ -228,7 +228,7 @@ class SelectRun:
         while True:
             self._is_truncated = False
             found: dict[int, list[Row]] = {}
-            for operators in bound_select(plan, self._inline).rounds:
+            for operators in bound_select(plan, self._inline_plan).rounds:
                 searches = [one.fragments(self._context, values, found, self._limit(one)) for one in operators]
                 answers = (yield _together(searches)) if any(searches) else {}
                 lookups = [self._on_searched(*pair, answers, found) for pair in zip(operators, searches, strict=True)]
@@ -237,7 +237,7 @@ class SelectRun:
                     found[operator.number] += self._take(operator.by_key, lookup, answers)
                 if sum(map(len, found.values())) > min(MAX_ROWS, self._context.max_rows):
                     raise NeedsPostgres("it finds too many rows")
-            self.result = evaluation.select(plan, self._inline, values, found)
+            self.result = evaluation.select(plan, self._inline_plan, values, found)
             if not self._is_truncated or len(self.result) >= wanted:
                 break
             self._top_limit *= reads.LIMIT_GROWTH
