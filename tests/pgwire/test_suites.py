@@ -20,7 +20,7 @@ CREATE FUNCTION one() RETURNS INT AS $$ SELECT 1; $$ LANGUAGE sql SET debug_prin
 SELECT one();
 EXPLAIN TABLE t;
 TABLE t;
-SHOW transaction_isolation;
+SHOW server_version;
 """
 SPEC = """setup { CREATE TABLE t (a INT); }
 session one
