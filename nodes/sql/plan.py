@@ -259,10 +259,6 @@ class GatherPlan(msgspec.Struct, array_like=True):
     runs_code: bool = False  # its runs fill in the rest (nodes/postgres/code.py)
 
     @property
-    def scanned_tables(self) -> list[int]:
-        return sorted({scan.table for scan in self.scans})
-
-    @property
     def skip_locked_scans(self) -> list[Scan]:
         return [scan for scan in self.scans if scan.wait == SKIP_LOCKED]
 

@@ -59,3 +59,22 @@ def test_settings_take_the_numbers_and_intervals_of_postgresql(server, database)
         SET TIME ZONE INTERVAL '5:30' HOUR; SHOW timezone
     """
     assert not differences(server, database, script)
+
+
+def test_names_comments_and_strings_do_not_change_what_ddl_is(server, database):
+    script = """
+        CREATE TABLE pets (id int PRIMARY KEY, owner int)
+        CREATE TABLE rename (id int PRIMARY KEY, owner int CONSTRAINT owner CHECK (owner > 0))
+        INSERT INTO pets VALUES (1, 2)
+        ALTER TABLE pets RENAME COLUMN owner TO keeper
+        ALTER TABLE IF EXISTS ONLY public.rename RENAME owner TO keeper
+        ALTER TABLE rename RENAME CONSTRAINT owner TO positive
+        ALTER TABLE ONLY rename OWNER TO CURRENT_USER
+        SELECT keeper FROM pets UNION ALL SELECT keeper FROM rename
+        INSERT INTO rename VALUES (1, 0) -- fails
+        ALTER TABLE pets ADD CONSTRAINT kept FOREIGN KEY (keeper) REFERENCES rename NOT VALID
+        ALTER TABLE pets VALIDATE /* at last */ CONSTRAINT kept -- fails
+        ALTER TABLE pets ADD number serial, ADD note text DEFAULT 'set default using'
+        TABLE pets
+    """
+    assert not differences(server, database, script)

@@ -55,6 +55,9 @@ _SUPPORTED_DDL = re.compile(
 _PRIVILEGES = re.compile(
     "(grant|revoke|alter default privileges|(reassign|drop) owned|alter system (roles|privileges)) "
 )
+_RENAMES_PART = re.compile(
+    r"alter (table|view|materialized view|index|type|domain)( if exists)?( only)? (?!only )\S+( \. \S+)*( \*)? rename "
+)
 _MAY_WRITE = re.compile(r"\b(for|nextval|setval|into|pg_notify)\b", re.I)
 
 
@@ -129,8 +132,17 @@ def _role_command(tokens: list[str]) -> str:
 
 def changes_privileges(tokens: list[str]) -> bool:
     """Returns whether a statement changes only the owners or the privileges of objects."""
-    is_owner_change = tokens[0] == "alter" and tokens[-3:-1] == ["owner", "to"]
-    return (is_owner_change or _PRIVILEGES.match(" ".join(tokens[:4])) is not None) and not _role_command(tokens)
+    return (changes_owner(tokens) or _PRIVILEGES.match(" ".join(tokens[:4])) is not None) and not _role_command(tokens)
+
+
+def changes_owner(tokens: list[str]) -> bool:
+    """A statement that renames a column named `owner` ends with the same words."""
+    return tokens[0] == "alter" and tokens[-3:-1] == ["owner", "to"] and not _RENAMES_PART.match(_head(tokens))
+
+
+def _head(tokens: list[str]) -> str:
+    """Returns the first tokens, each with a space after it. A quoted name may have spaces, so it is left empty."""
+    return "".join(['" ' if token[0] == '"' else f"{token} " for token in tokens[:12]])
 
 
 def command_name(tokens: list[str]) -> str:
@@ -143,8 +155,7 @@ def command_name(tokens: list[str]) -> str:
 
 
 def is_supported_ddl(tokens: list[str]) -> bool:
-    words = ['"' if token[0] == '"' else token for token in tokens[:8]]  # a quoted name may have spaces
-    return _SUPPORTED_DDL.match(" ".join(words) + " ") is not None
+    return _SUPPORTED_DDL.match(_head(tokens)) is not None
 
 
 def locks_rows(tokens: list[str]) -> bool:

@@ -84,6 +84,11 @@ def split_literals(sql: str) -> tuple[list[str], list[str]]:
     return [piece + rest for piece, _, _, rest in matches], [literal for _, _, literal, _ in matches]
 
 
+def words_of(sql: str) -> str:
+    """Returns the tokens with one space between them. Each string is empty, so nothing in it looks like a keyword."""
+    return " ".join(["''" if text.startswith(("'", "e'", "E'", "$")) else text for text, _, _ in scan(sql)])
+
+
 def is_number(text: str) -> bool:
     return text.removeprefix(".")[:1].isdigit()
 

@@ -31,11 +31,13 @@ from nodes.sql.shard_map import ShardMap
 from nodes.sql.values import types
 from nodes.sql.values.types import may_be_unreadable
 from txstore.errors import NotSupported
+from txstore.protocol.lexer import words_of
 
-_USING = re.compile(r"\busing\b", re.I)
-_PLAIN_CAST = re.compile(r'\balter\s+(?:column\s+)?("\w+"|\w+)\s+type\s+(\w+)\s+using\s+(?-i:\1)::\2\s*(,|;|$)', re.I)
-_VALIDATE = re.compile(r"\bvalidate\s+constraint\b", re.I)
-_CHANGES_DEFAULT = re.compile(r"(?<!on delete )(?<!on update )\b(set|drop)\s+default\b", re.I)
+# These match the `words_of` a statement.
+_USING = re.compile(" using ")
+_PLAIN_CAST = re.compile(r' alter (?:column )?("\w+"|\w+) type (\w+) using \1 :: \2( ,| ;|$)')
+_VALIDATE = re.compile(" validate constraint ")
+_CHANGES_DEFAULT = re.compile(r"(?<!on delete)(?<!on update) (set|drop) default\b")
 _TOGETHER = "together with a new foreign key or sequence, or with VALIDATE CONSTRAINT: use separate requests"
 
 
@@ -62,6 +64,7 @@ class PassPlanner:
     """`staged` maps the embedded database's ids to the entries that the passes write to."""
 
     def __init__(self, diff: SchemaDiff, entries: Catalog, staged: dict[str, TableDef], shards: ShardMap) -> None:
+        self._words = [words_of(sql) for sql in diff.statements]
         self._diff, self._entries, self._staged, self._shards = diff, entries, staged, shards
         self._valid_keys = [id for id in diff.of_kind(FOREIGN_KEY) if diff.after[id].is_validated]
         self._new_keys = [id for id in self._valid_keys if not diff.old_id(id)]
@@ -82,7 +85,7 @@ class PassPlanner:
         validated = [each for each in valid_keys if each in diff.before and not diff.before[each].is_validated]
         sequences = [without_ddl(diff.new[at]) for at in diff.of_kind(SEQUENCE) if copies and at not in diff.before]
         may_overflow = not copies and len(target.columns) > len(source.columns) and may_exceed_page(target)
-        has_validate = any(map(_VALIDATE.search, diff.statements))
+        has_validate = any(map(_VALIDATE.search, self._words))
         checks_keys = self._new_keys or validated or (diff.of_kind(FOREIGN_KEY, id) and has_validate)
         names = self._names(id) if checks_keys or sequences or may_overflow or self._keeps_texts(id) else None
         if self._converts(id):
@@ -101,14 +104,14 @@ class PassPlanner:
     def _converts(self, id: str) -> bool:
         """Returns whether values of existing columns may change."""
         (old, new), diff = self._diff.columns(id), self._diff
-        has_using = any("type" in sql.lower() and _USING.search(sql) for sql in diff.statements)
+        has_using = any(" type " in words and _USING.search(words) for words in self._words)
         is_changed = any(number in new and _is_converted(each, new[number]) for number, each in old.items())
         return id in diff.copied and (has_using or is_changed)
 
     def _keeps_texts(self, id: str) -> bool:
         """Returns whether a change only makes TEXT of columns whose stored texts may be damaged, to repair them."""
         (old, new), diff = self._diff.columns(id), self._diff
-        if old.keys() != new.keys() or len(diff.statements) > 1 or _USING.search(diff.statements[0]):
+        if old.keys() != new.keys() or len(diff.statements) > 1 or _USING.search(self._words[0]):
             return False
         pairs = [(each, new[number]) for number, each in old.items() if _is_converted(each, new[number])]
         return bool(pairs) and all(
@@ -138,7 +141,7 @@ class PassPlanner:
         if id not in diff.copied:  # the entry knows the value of each new column in the existing rows
             table = diff.new[id]
             return {at: table.columns[at].name for at in table.loaded_columns}
-        if new.keys() - old.keys() and any(map(_CHANGES_DEFAULT.search, diff.statements)):
+        if new.keys() - old.keys() and any(map(_CHANGES_DEFAULT.search, self._words)):
             raise NotSupported(f"changing a default {_TOGETHER}")
         positions = zip(old, diff.old[id].visible, strict=True)
         keeps_generated = diff.old[id].calls_routine
@@ -152,7 +155,7 @@ class PassPlanner:
     def _refuse_converted_parents(self, id: str) -> None:
         """Nothing checks the children again, so the values that they refer to must stay as they are."""
         (old, new), diff = self._diff.columns(id), self._diff
-        computes = any(_USING.search(_PLAIN_CAST.sub("", sql)) for sql in diff.statements)
+        computes = any(_USING.search(_PLAIN_CAST.sub("", words)) for words in self._words)
         for key in (diff.after[each] for each in self._valid_keys if each not in diff.before):
             for number in key.parent_numbers if str(key.tables[1]) == id else ():
                 kinds = {diff.names.type(str(each[number].type)) for each in (old, new)}

@@ -209,11 +209,9 @@ def without_conflicts(context: ReadContext, plan: GatherPlan, insertion: Writes,
 
 
 def _valid_rows(gathered: GatherStatement, inline: InlineInsert) -> list[Row]:
-    values, runs, width = (
-        stored_values(gathered, inline.arrays),
-        inline.count if inline.arrays else 1,
-        len(inline.draws),
-    )
+    values = stored_values(gathered, inline.arrays)
+    runs = inline.count if inline.arrays else 1
+    width = len(inline.draws)
     drawn, found = _drawn_values(gathered, inline.draws * runs), []
     parameters = list(values)
     for run in range(runs):

@@ -40,6 +40,7 @@ _CATALOG_NAMES = frozenset((
     "information_schema", "regclass", "regtype", "to_regclass", "to_regtype", "to_regtypemod", "obj_description",
     "col_description", "shobj_description",
 ))  # fmt: skip
+_SESSION_VIEWS = frozenset(("pg_cursors", '"pg_cursors"', "pg_prepared_statements", '"pg_prepared_statements"'))
 _CONCURRENT = frozenset((kind, "concurrently") for kind in ("index", "table"))
 
 
@@ -61,6 +62,8 @@ class SqlCommand(NamedTuple):
     locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
     creates_temporary: bool = False
     is_internal: bool = False  # the server has written it, and it needs no privileges
+    may_read_tables: bool = False  # pools test their connections with `SELECT 1`, which belongs to no shard
+    reads_session_views: bool = False  # see session_views.py
 
     @property
     def count(self) -> int:
@@ -168,10 +171,18 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
     rebased = tuple([Token(word, first - start, end - start) for word, first, end in selected])
     has_arguments = keywords[0] == "prepare" or tag in ("CREATE FUNCTION", "CREATE PROCEDURE")
     placeholders = tuple([each for each in rebased if _PARAMETER.fullmatch(each.text) and not has_arguments])
-    reads_catalogs = any(map(_names_catalog, set(keywords)))
-    returns_rows = tag in ("SELECT", "CALL") or "returning" in keywords
+    words = set(keywords)
     found = SqlCommand(
-        sql, offset + start, kind, tag, placeholders, rebased if is_local else (), reads_catalogs, returns_rows
+        sql,
+        offset + start,
+        kind,
+        tag,
+        placeholders,
+        tokens=rebased if is_local else (),
+        may_read_catalogs=any(map(_names_catalog, words)),
+        returns_rows=tag in ("SELECT", "CALL") or "returning" in words,
+        may_read_tables="from" in words or "table" in words,
+        reads_session_views=(kind, keywords[0]) == (READ, "select") and not _SESSION_VIEWS.isdisjoint(words),
     )
     if found.count > MAX_PARAMETERS:
         raise sql_error("42P02", f"there is no parameter ${found.count}")

@@ -163,7 +163,7 @@ class SqlSession:
             in_store = partial(self.transactions.run, command, params, portal.is_autocommit)
             rows = await self._databases.run(self, command.sql, in_store)
         else:
-            if session_views.is_queried(command):
+            if command.reads_session_views:
                 fill = partial(session_views.rewrite, command, params, self.portals, self.statements)
                 command, params = await self.user.offload(self.user.memory_bytes + len(command.sql), fill)
             rows = await self.transactions.run(command, params, portal.is_autocommit)

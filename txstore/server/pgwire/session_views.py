@@ -3,14 +3,12 @@
 The statement gets a WITH clause that takes the place of these views, and their rows as one more parameter.
 """
 
-import re
 import time
 from datetime import UTC, datetime, timedelta
 
 import msgspec
 
 from txstore.errors import TooLarge
-from txstore.protocol.classifier import READ
 from txstore.protocol.lexer import tokenize
 from txstore.server.pgwire.commands import SqlCommand
 from txstore.server.pgwire.notifications import NAME_BYTES
@@ -23,16 +21,11 @@ MAX_CHARACTERS, MAX_QUERY_LENGTH = 400_000, 1_000  # of all rows, and of one sta
 ROW_CHARACTERS = 100  # a row counts this much besides its statement
 
 _VIEWS = ("pg_cursors", "pg_prepared_statements")
-_READS = re.compile(r"select\b.*\bpg_(cursors|prepared_statements)\b", re.I | re.S)
 _WITH = """WITH pg_cursors AS (SELECT * FROM json_to_recordset({0} -> 0) AS (name text, statement text,
     is_holdable bool, is_binary bool, is_scrollable bool, creation_time timestamptz)),
 pg_prepared_statements AS (SELECT * FROM json_to_recordset({0} -> 1) AS (name text, statement text,
     prepare_time timestamptz, parameter_types regtype[], result_types regtype[], from_sql bool, generic_plans int8,
     custom_plans int8)) """
-
-
-def is_queried(command: SqlCommand) -> bool:
-    return command.may_read_catalogs and command.kind == READ and _READS.match(command.sql) is not None
 
 
 def rewrite(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -29,7 +28,6 @@ from txstore.server.pgwire.wire.messages import Row
 
 NextPage = Callable[[bytes], Awaitable[Result]]
 SpoolReader = Callable[[bytes], NextPage]  # takes the first cursor
-_TABLES = re.compile(r"\b(from|table)\b", re.I)
 Fetch = Callable[[Statement], Awaitable[Result]]
 
 CELL_BYTES = 64  # the memory of a value besides its text
@@ -249,11 +247,6 @@ async def fetch_rows(command: SqlCommand, statement: Statement, fetch: Fetch, sp
             raise
         result = await next_page(b"")
     return rows_of(command, result, spool(result.next) if result.next.startswith(SPOOLED) else next_page)
-
-
-def may_read_tables(command: SqlCommand) -> bool:
-    """Pools of connections test them with `SELECT 1`, which belongs to no shard."""
-    return _TABLES.search(command.sql) is not None
 
 
 async def fetch_shard_rows(command: SqlCommand, statement: Statement, fetch: Fetch, shard: str) -> ResultSet:

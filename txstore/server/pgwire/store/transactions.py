@@ -213,7 +213,7 @@ class TransactionManager:
             scope = self._snapshot_scope(block)
             fetch = partial(self._run_one_shot, scope, command)
         fetch = partial(self._with_effects, command, fetch)
-        if (shard := self._settings[guc.SHARD]) and result_sets.may_read_tables(command):
+        if (shard := self._settings[guc.SHARD]) and command.may_read_tables:
             rows = await result_sets.fetch_shard_rows(command, statement, fetch, shard)
         else:
             spool = partial(self._spool_reader, command.kind == WRITE and block is None)
