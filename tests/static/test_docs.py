@@ -96,6 +96,16 @@ def test_each_python_file_that_a_page_names_exists() -> None:
         assert [name for name in sorted(named) if not any(file.endswith(f"/{name}") for file in files)] == [], page.name
 
 
+def test_each_method_on_the_way_of_a_statement_exists() -> None:
+    page = (DOCS / "architecture" / "8-sql.md").read_text()
+    code = "\n".join([path.read_text() for path in source_files() if path.suffix == ".py"])
+    named = re.findall(r"`([A-Z]\w+)\.(\w+)`", page.partition("## The catalog")[0])
+    assert named
+    for owner, method in named:
+        bodies = re.findall(rf"\nclass {owner}\b.*?(?=\n\w)", code, re.S)
+        assert any(f" def {method}(" in body for body in bodies), f"{owner}.{method}"
+
+
 def test_each_page_that_the_code_names_exists() -> None:
     named = {name for path in source_files() for name in re.findall(r"\bdocs/([\w/-]+\.md)", path.read_text())}
     assert [name for name in sorted(named) if not (DOCS / name).exists()] == []
