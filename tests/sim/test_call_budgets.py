@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from tests.sim.lockstep import USER, Client, lockstep, roles_sql
-from tests.sim.shop import ROWS, SCHEMA
+from tests.sim.small_shop import ROWS, SCHEMA
 from txstore.protocol.messages import COMMIT, RUN, TxnRequest
 from txstore.protocol.requests import Isolation, Request, Statement
 

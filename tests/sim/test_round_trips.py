@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.sim.lockstep import Client, lockstep
-from tests.sim.shop import ROWS, SCHEMA
+from tests.sim.small_shop import ROWS, SCHEMA
 from txstore.protocol import ids
 
 BY_KEY = "SELECT id, email, name FROM customers WHERE id = $1 LIMIT 21"
