@@ -110,3 +110,16 @@ def test_a_copy_has_the_rows_and_sequences_of_its_template(
         connection.execute("DROP DATABASE copied (FORCE)")
         with pytest.raises(psycopg.OperationalError):
             copied.execute("SELECT 1")
+
+
+def test_the_owner_of_a_database_can_be_dropped_right_after_it(server: SqlServer) -> None:
+    with server.connect() as admin:
+        admin.execute("CREATE USER leaving")
+        admin.execute("CREATE DATABASE left_behind")
+        with server.connect(dbname="left_behind") as inside:
+            inside.execute("CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO leaving")
+        with pytest.raises(errors.DependentObjectsStillExist):
+            admin.execute("DROP USER leaving")
+        admin.execute("ALTER DATABASE left_behind OWNER TO leaving")
+        admin.execute("DROP DATABASE left_behind WITH (FORCE)")
+        admin.execute("DROP USER leaving")

@@ -8,13 +8,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from nodes.gateway.base.catalog import Catalog
-from nodes.sql.databases import database_def, require_database
+from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.privileges import ROLES_ENTRY, Roles, public_schema
 from nodes.sql.schema import INDEX, SCHEMA, SEQUENCE, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol import applications, temporary
 from txstore.protocol.ids import MAX_USER
 from txstore.protocol.messages import ChangesRequest
+from txstore.protocol.namespaces import DATABASE_PREFIX, namespace_of
 from txstore.protocol.requests import Statement, StatementContext
 from txstore.protocol.roles import (
     ADMIN,
@@ -137,9 +138,15 @@ class Authorizer:
     def summary(self, roles: list[int]) -> AccessSummary:
         self._follow()
         if self._used is None:
-            self._used = _uses([each for each in self._catalog.objects if not temporary.schema_of(each.name)])
+            self._used = _uses(_lasting(list(self._catalog.objects)))
         may_write, name = max([self._used.get(each, (False, "")) for each in roles], default=(False, ""))
         return AccessSummary(name, may_write, self._roles.version)
+
+
+def _lasting(entries: list[TableDef]) -> list[TableDef]:
+    """Leaves out temporary objects, and those of a dropped database, which are purged in the background."""
+    namespaces = {DATABASE_PREFIX, *[database_def(database).namespace for database in all_databases(entries)]}
+    return [each for each in entries if namespace_of(each.name) in namespaces and not temporary.schema_of(each.name)]
 
 
 def _uses(entries: list[TableDef]) -> dict[int, tuple[bool, str]]:
