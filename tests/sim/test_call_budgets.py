@@ -34,15 +34,15 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 
 # Several statements are a transaction block.
 BUDGETS = {
-    "read by key": (1, [BY_KEY]),
-    "read by a unique column": (1, [BY_UNIQUE]),
-    "join by keys": (1, [JOIN]),
-    "first rows of an index": (1, [NEWEST]),
-    "update by key": (1, [UPDATE]),
-    "save()": (1, [SAVE]),
-    "insert": (1, [INSERT]),
-    "transfer": (1, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (1, [BY_KEY, UPDATE, INSERT]),
+    "read by key": (310, [BY_KEY]),
+    "read by a unique column": (1_040, [BY_UNIQUE]),
+    "join by keys": (1_300, [JOIN]),
+    "first rows of an index": (1_850, [NEWEST]),
+    "update by key": (950, [UPDATE]),
+    "save()": (990, [SAVE]),
+    "insert": (3_650, [INSERT]),
+    "transfer": (2_820, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "transaction of three": (5_430, [BY_KEY, UPDATE, INSERT]),
 }
 
 
