@@ -24,7 +24,7 @@ from tests.sim.workloads.operations import as_received
 from txstore.errors import StoreError
 from txstore.protocol import ids, roles
 from txstore.protocol.messages import COMMIT, RUN, TxnRequest
-from txstore.protocol.requests import Request, Statement
+from txstore.protocol.requests import Isolation, Request, Statement
 
 HOP = 1  # microseconds, so that no tick falls into a statement
 USER = 7  # has the role app
@@ -132,12 +132,14 @@ class Client:
 
     def __init__(self, cluster: LockstepCluster, node: int, user: int = 0) -> None:
         self.cluster = cluster
+        self.isolation = Isolation.SERIALIZABLE
         self._user = user
         self.driver = cluster.drivers()[node - 1]
         self.response: Any = None
 
     def request(self, sql: str, *params: Any, needs_snapshot_ts: bool = False, timeout_ms: int = 300) -> Call:
-        request = Request([Statement(sql, list(params))], timeout_ms, needs_snapshot_ts=needs_snapshot_ts)
+        statement = Statement(sql, list(params), isolation=self.isolation)
+        request = Request([statement], timeout_ms, needs_snapshot_ts=needs_snapshot_ts)
         return partial(self.driver.gateway.submit, request, self._user, False, b"", lambda id: None)
 
     def rows(self, sql: str, *params: Any, **options: Any) -> Any:

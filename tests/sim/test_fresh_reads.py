@@ -14,6 +14,7 @@ from nodes.sql.privileges import ROLES_ENTRY
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, Client, LockstepCluster, lockstep, roles_sql
 from txstore.protocol import ids
+from txstore.protocol.requests import Isolation
 
 BY_KEY = "SELECT balance FROM accounts WHERE id = $1"
 JOIN = "SELECT b.balance FROM accounts a JOIN accounts b ON b.id = a.partner WHERE a.id = $1"
@@ -134,3 +135,17 @@ def test_the_shards_refuse_a_revoked_role_whose_gateway_has_an_old_catalog(is_ap
             cluster.dropped = (Outcome,)
         admin.rounds(roles_sql(admin.driver.catalog.table(ROLES_ENTRY).version, is_member=False))
         assert [app.rows(sql, account) for sql in (BY_KEY, JOIN, DEPOSIT)] == [NO_ANSWER] * 3
+
+
+def test_no_error_shows_a_value_to_a_revoked_role() -> None:
+    telling = "INSERT INTO notes SELECT chr(2000000 + balance) FROM accounts"
+    with bank() as (cluster, _, _, _):
+        admin = Client(cluster, 1)
+        for sql in roles_sql(), "CREATE TABLE notes (note text)", "GRANT ALL ON accounts, notes TO staff":
+            admin.rounds(sql)
+        app = Client(cluster, 2, USER)
+        app.isolation = Isolation.READ_COMMITTED
+        assert app.rows(telling) == "too_large"
+        cluster.isolate(2, "s0")
+        admin.rounds(roles_sql(admin.driver.catalog.table(ROLES_ENTRY).version, is_member=False))
+        assert app.rows(telling) == NO_ANSWER

@@ -69,6 +69,24 @@ def test_a_search_locks_only_the_rows_that_it_changes_or_returns(stage: Family) 
     assert stage.rows("INSERT INTO t VALUES (10, 10, 0) RETURNING id") == [[10]]
 
 
+@pytest.mark.parametrize(
+    ("mode", "template"),
+    [
+        ("ACCESS EXCLUSIVE", "{}"),
+        ("SHARE ROW EXCLUSIVE", "{}"),
+        ("SHARE ROW EXCLUSIVE", "DO $$ BEGIN IF EXISTS (TABLE child) THEN {}; END IF; END $$"),
+    ],
+)
+def test_a_write_sees_all_that_the_last_holder_of_its_table_wrote(stage: Family, mode: str, template: str) -> None:
+    holder, waiter = stage.transactions(2)
+    holder.rows(f"LOCK t IN {mode} MODE")
+    holder.rows("INSERT INTO t VALUES (10, 10, 7)")
+    waiter.blocked(template.format("UPDATE t SET a = 8 WHERE a = 7"))
+    holder.commit()
+    waiter.result()
+    assert waiter.rows(SUM) == [[8]]
+
+
 @pytest.mark.parametrize("lock", ["PERFORM FROM t WHERE id = 1 FOR UPDATE", ADD(1), "LOCK t"])
 def test_code_sees_all_that_the_last_holder_of_its_lock_wrote(stage: Family, lock: str) -> None:
     holder, waiter = stage.transactions(2)

@@ -76,6 +76,13 @@ def test_locking_a_row_that_has_changed_fails_only_its_statement(stage: Family) 
     assert stage.rows(SUM) == [[6]]
 
 
+def test_do_nothing_does_not_skip_a_row_that_the_snapshot_lacks(stage: Family) -> None:
+    txn = with_snapshot(stage)
+    stage.rows("INSERT INTO t VALUES (10, 10, 5)")
+    assert sqlstate_of(txn, "INSERT INTO t VALUES (11, 10, 0) ON CONFLICT DO NOTHING") == "40001"
+    assert txn.rows("INSERT INTO t VALUES (11, 9, 0) ON CONFLICT DO NOTHING RETURNING id") == []
+
+
 def test_for_key_share_minds_only_that_its_row_is_still_there(stage: Family) -> None:
     txn = with_snapshot(stage)
     stage.rows("UPDATE child SET n = 1")

@@ -174,6 +174,8 @@ class LockingAccess:
         rows = await self.run_on_latest(checked, deadline)
         for fragments in parts.values() if self.snapshot is not None else ():
             self.statement_locks.update([lock for fragment in fragments for lock in _locks_on_existing(fragment)])
+            if ts and fragments and not fragments[0].sql:  # code has come to further tables since its snapshot
+                self.statement_locks.update([(lock.table, lock.key, lock.mode) for lock in fragments[0].locks])
         return rows
 
     async def run_on_latest(self, parts: FragmentsByShard, deadline: int) -> Rows:
@@ -413,7 +415,7 @@ class TxnSnapshotAccess:
         own = [(shard, at) for shard in parts for at, each in enumerate(parts[shard]) if self._is_written(shard, each)]
         reads = {shard: list(fragments) for shard, fragments in parts.items()}
         for shard, at in own:
-            reads[shard][at] = replace(NO_OP, locks=parts[shard][at].locks)
+            reads[shard][at] = replace(NO_OP, locks=parts[shard][at].locks, grants=parts[shard][at].grants)
         rows = await self._snapshot.run(reads, deadline)
         if not own:
             return rows

@@ -112,7 +112,8 @@ class Executor:
         gathered, access = bound.gathered, self._access
         entries = [] if gathered is None else [(id, version) for _, id, version in gathered.entries]
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
-        reads.gathered = gathered
+        reads.absent = bound.absent
+        reads.grants = [] if gathered is None else gathered.grants
         reads.searches = self._searches
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):

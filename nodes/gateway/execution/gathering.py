@@ -367,6 +367,8 @@ class GatherExecutor:
     def _note_row_marks(self) -> None:
         """Code may rely on a row that it does not write in the end, because a trigger or a handler prevents that."""
         for scan in self._plan.scans if self._reads.searches is not None else ():
+            if scan.table in self._plan.written and scan.wait == WAIT:
+                self._reads.will_write(self._plan.tables[scan.table].table)
             if (scan.has_row_mark or (scan.writes and self._plan.runs_code)) and scan.wait != SKIP_LOCKED:
                 self._row_marks.setdefault(scan.table, []).append(scan)
                 self._locked = {}  # its mode may be stronger

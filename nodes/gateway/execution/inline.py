@@ -13,7 +13,7 @@ from nodes.core.txn.gateway.session import DONE
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
-from nodes.gateway.execution.shard_reads import ShardReads, plan_check
+from nodes.gateway.execution.shard_reads import ShardReads, plan_check, with_grants
 from nodes.gateway.execution.statements import Rows, decoded, try_inline
 from nodes.postgres.evaluation import GatherResult
 from nodes.sql.gather import rows
@@ -103,7 +103,8 @@ class InlineExecutor:
                 if access.session.state == DONE or not self._needs_another_try(error):
                     raise
                 reads.start_over()
-                if error.info.sqlstate != UNIQUE_VIOLATION:
+                # An index does not tell whether the row of a duplicate is newer than a snapshot.
+                if error.info.sqlstate != UNIQUE_VIOLATION or access.repeatable_ts:
                     break
         return None
 
@@ -179,8 +180,8 @@ class InlineExecutor:
             return None
         parts = writes.steps[0]
         entries = [(id, version) for _, id, version in self._gathered.entries]
-        next(iter(parts.values())).append(plan_check(entries, self._gathered))
-        found = SingleRound(bound, parts, writes)
+        next(iter(parts.values())).append(plan_check(entries, self._gathered.absent))
+        found = SingleRound(bound, with_grants(parts, self._gathered.grants), writes)
         checks = sorted(writes.checks, key=lambda check: check.timing == DEFERRED)
         return found if all(found.add_check(each) for each in checks) else None
 

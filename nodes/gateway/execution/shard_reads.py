@@ -19,7 +19,7 @@ from nodes.sql.gather.constraints import NEW_CHILDREN, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
-from nodes.sql.plan import GatherStatement, IndexedTable
+from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, ShardRows, TableDef
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import SnapshotTooOld, TooLarge
@@ -118,7 +118,9 @@ class ShardReads:
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0
-        self.gathered: GatherStatement | None = None  # its other assumptions are checked with the entries
+        self.absent: tuple[str, ...] = ()  # is checked with the entries; see `Fragment`
+        self.grants: list[tuple[str, int, int]] = []  # until a shard has confirmed them
+        self._written: set[int] = set()  # see `will_write`
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
         self._rounds = access  # `check` replaces it for a while
@@ -133,6 +135,12 @@ class ShardReads:
         self._entries += new
         self._unvalidated += new
 
+    def will_write(self, table: TableDef) -> None:
+        """Has the next round wait for every LOCK TABLE that excludes writers."""
+        if table.id not in self._written:
+            self._written.add(table.id)
+            self._unvalidated += ((table.id, table.version),)
+
     def start_over(self) -> None:
         """Forgets the earlier rounds, which may have failed, been undone, or used another snapshot."""
         self._unvalidated = self._entries
@@ -141,22 +149,35 @@ class ShardReads:
     async def validate_plan(self) -> None:
         """Makes sure that a shard has checked the plan. Raises StalePlan."""
         if self._unvalidated:
-            await self.run({})
+            await self._with_plan_check({}, self.statements.any_shard())
 
     async def run(self, parts: FragmentsByShard, at_snapshot: bool = False) -> dict[str, list[ShardRows]]:
         for shard, fragments in parts.items():
             for each in fragments:
                 if each.tables and (each.writes or (each.tables[0][0], shard) not in self.touched):
                     self.touched[each.tables[0][0], shard] = each
-        if self._unvalidated and not at_snapshot:  # only a step can lock the entries
+        if self._unvalidated:
             shard = next((shard for shard in parts if shard != "s0"), "") or self.statements.any_shard()
-            check = plan_check(self._unvalidated, self.gathered)
-            parts, self._unvalidated = {**parts, shard: [check, *parts.get(shard, [])]}, ()
-            found = {name: decoded(rows) for name, rows in (await self._rounds.run(parts, self.deadline)).items()}
-            return {**found, shard: found[shard][1:]}
+            if not at_snapshot:
+                return await self._with_plan_check(parts, shard)
+            # The snapshot must have all that a holder of LOCK TABLE has written, so the tables are locked first.
+            await self._with_plan_check({}, shard)
         access = self.searches if at_snapshot else self._rounds
         assert access is not None, "the statement searches in a snapshot"
-        return {name: decoded(rows) for name, rows in (await access.run(parts, self.deadline)).items()}
+        return await self._round(access, parts)
+
+    async def _with_plan_check(self, parts: FragmentsByShard, shard: str) -> dict[str, list[ShardRows]]:
+        check = plan_check(self._unvalidated, self.absent)
+        check.locks += [Lock(table, b"", "IX") for table in sorted(self._written)]
+        self._unvalidated = ()
+        found = await self._round(self._rounds, {**parts, shard: [check, *parts.get(shard, [])]})
+        return {**found, shard: found[shard][1:]}
+
+    async def _round(self, access: ShardAccess, parts: FragmentsByShard) -> dict[str, list[ShardRows]]:
+        answers = await access.run(with_grants(parts, self.grants), self.deadline)
+        if any(parts.values()):
+            self.grants = []
+        return {shard: decoded(encoded) for shard, encoded in answers.items()}
 
     async def write(self, steps: list[msgspec.Raw]) -> None:
         for step in steps:
@@ -323,14 +344,18 @@ class IndexUnusable(Exception):
     """An index finds too many rows, or is younger than the snapshot."""
 
 
-def plan_check(entries: Sequence[tuple[int, int]], gathered: GatherStatement | None = None) -> Fragment:
+def plan_check(entries: Sequence[tuple[int, int]], absent: tuple[str, ...] = ()) -> Fragment:
     """Returns a fragment that a shard refuses unless the entries with these ids have these versions."""
     locks = [Lock(id, b"", "IS") for id, _ in entries]
-    check = Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries))
-    if gathered is not None:
-        check.absent = gathered.absent
-        check.grants = gathered.grants
-    return check
+    return Fragment(0, "", [], [], locks, writes=False, point=True, dependencies=tuple(entries), absent=absent)
+
+
+def with_grants(parts: FragmentsByShard, grants: list[tuple[str, int, int]]) -> FragmentsByShard:
+    """Has every shard confirm them, because the error of any one could show a value."""
+    if not grants:
+        return parts
+    firsts = {shard: msgspec.structs.replace(part[0], grants=grants) for shard, part in parts.items() if part}
+    return parts | {shard: [first, *parts[shard][1:]] for shard, first in firsts.items()}
 
 
 def too_many_rows(tables: list[TableDef]) -> TooLarge:
