@@ -11,6 +11,7 @@ from tests.sim.family import ADD, SUM, Family
 from tests.sim.scripting import SqlTransaction
 from tests.sim.workloads.repeatable_read import RepeatableReadWorkload
 from tests.support.tiers import long
+from txstore.errors import StoreError
 from txstore.protocol.messages import ROLLBACK, ROLLBACK_TO, SAVEPOINT
 from txstore.protocol.requests import Isolation
 
@@ -33,9 +34,10 @@ def with_snapshot(stage: Family) -> SqlTransaction:
 def sqlstate_of(txn: SqlTransaction, sql: str) -> str:
     txn.call(SAVEPOINT)
     txn.start(sql)
-    sqlstate: str = txn.response().info.sqlstate
+    error = txn.response()
+    assert isinstance(error, StoreError), f"{sql} has succeeded"
     txn.call(ROLLBACK_TO)
-    return sqlstate
+    return error.info.sqlstate
 
 
 def test_all_statements_see_the_snapshot_and_their_own_writes(stage: Family) -> None:
