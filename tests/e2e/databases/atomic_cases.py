@@ -226,11 +226,14 @@ def a_deadlock_between_databases_ends() -> None:
     from txstore.atomic import distributed_atomic
 
     both_hold = threading.Barrier(2)
+    one_has_ended = threading.Event()
     calls: list[str] = []
 
     @distributed_atomic(using=BOTH)
     def work(first: str, second: str) -> None:
         calls.append(first)
+        if len(calls) > 2:  # a quick retry could meet the older transaction, and rightly lose again
+            assert one_has_ended.wait(TIMEOUT_S), "the older transaction has not gone on"
         lock(first, 150)
         if len(calls) <= 2:
             both_hold.wait(TIMEOUT_S)
@@ -239,6 +242,7 @@ def a_deadlock_between_databases_ends() -> None:
     def in_thread(*aliases: str) -> None:
         try:
             work(*aliases)
+            one_has_ended.set()
         finally:
             connections.close_all()
 
