@@ -32,14 +32,15 @@ from nodes import compiled
 
 # Each folder here becomes one library, so that they compile in parallel. A module goes to the first one that has it.
 FOLDERS = (
-    "core/paxos", "core/raft", "core/txn", "core", "gateway", "network", "recorders", "replicas", "reports", "runtime",
-    "storage",
+    "core/paxos", "core/raft", "core/txn", "core", "gateway/sessions", "gateway", "network", "recorders", "replicas",
+    "reports", "runtime", "storage",
 )  # fmt: skip
 SQL_MODULES = (
     "sql/binding.py", "sql/gather/changes.py", "sql/gather/indexes.py", "sql/gather/rows.py",
     "sql/inline/evaluation.py", "sql/inline/operators.py", "sql/keys.py", "sql/literals.py",
     "sql/prepare.py", "sql/values/text_format.py",
 )  # fmt: skip
+WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too
 # The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or
 # inlined, which gives 5 % more transfers.
 FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-semantic-interposition", "-fno-plt"]
@@ -127,18 +128,23 @@ def _compile(work_dir: Path) -> None:
 
 def _modules() -> list[Path]:
     files = {file for folder in FOLDERS for file in Path("nodes", folder).rglob("*.py")}
-    files.update(Path("nodes", name) for name in SQL_MODULES)
-    return [file for file in sorted(files) if file.name != "__init__.py" and not _has_keywords(file)]
+    files.update(Path("nodes", name) for name in (*SQL_MODULES, *WIRE_MODULES))
+    return [file for file in sorted(files) if file.name != "__init__.py" and _is_compilable(file)]
 
 
 def _library_of(module: Path) -> str:
-    folder = next((folder for folder in FOLDERS if module.is_relative_to(Path("nodes", folder))), "sql")
+    folder = next((folder for folder in FOLDERS if module.is_relative_to(Path("nodes", folder))), module.parts[1])
     return f"nodes.{folder.replace('/', '_')}"
 
 
-def _has_keywords(module: Path) -> bool:
-    """Detects class keyword arguments, which mypyc would drop."""
-    return any(isinstance(node, ast.ClassDef) and node.keywords for node in ast.walk(ast.parse(module.read_text())))
+def _is_compilable(module: Path) -> bool:
+    """mypyc would drop the keyword arguments of a class, and has no asynchronous generators."""
+    for node in ast.walk(ast.parse(module.read_text())):
+        if isinstance(node, ast.ClassDef) and node.keywords:
+            return False
+        if isinstance(node, ast.AsyncFunctionDef) and any(isinstance(each, ast.Yield) for each in ast.walk(node)):
+            return False
+    return True
 
 
 def _with_constants(source: str) -> str:

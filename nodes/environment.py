@@ -29,6 +29,9 @@ class Environment(Protocol):
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Calls `callback` at the end of this turn of the loop."""
 
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        """Sets a timer that is finer than a tick. Returns the function that cancels it."""
+
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         """Runs `job` in another thread, and calls `callback(result, error)` on the loop."""
 

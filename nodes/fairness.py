@@ -2,13 +2,11 @@
 
 Using time puts a user in debt, and all debtors share one rate of repayment in equal parts. So many heavy users get no
 more time than a single one. Nodes account for their worker processes in this way, and the web server for its threads
-(txstore/server/web/admission.py). The SQL server works on its event loop, so it gives each user a time slice instead.
+(txstore/server/web/admission.py).
 """
 
 from __future__ import annotations
 
-import asyncio
-import time
 from collections import Counter
 from collections.abc import Hashable, Set
 
@@ -17,7 +15,6 @@ REPAY_INTERVAL_S = 0.05  # the least time between two repayments
 HEAVY_S = 0.25  # a user with more debt is heavy
 MAX_WORKER_DEBT_S = 2.5  # a lone heavy user who rests is light again within five seconds
 INTERACTIVE_TASKS, INTERACTIVE_S = 10, 0.03  # a user is interactive if none of so many last tasks took longer
-TIME_SLICE_S = 0.005
 
 
 class UsageLedger:
@@ -74,24 +71,3 @@ class WorkerUsage(UsageLedger):
         if now - self._paid_at >= REPAY_INTERVAL_S:
             self.repay((now - self._paid_at) * WORKER_SHARE)
             self._paid_at = now
-
-
-class TimeSlicer:
-    """Limits all tasks of one user to TIME_SLICE_S in each round of the event loop. Those that come later wait in a
-    queue, from which at most one goes on in each further round."""
-
-    def __init__(self) -> None:
-        self._ends = 0.0  # 0 until the user's first work in this round
-        self._queue = asyncio.Lock()
-
-    async def take(self) -> None:
-        """Call it before each piece of work."""
-        if 0 < self._ends < time.monotonic():
-            async with self._queue:
-                await asyncio.sleep(0)
-        if not self._ends:
-            self._ends = time.monotonic() + TIME_SLICE_S
-            asyncio.get_running_loop().call_soon(self._on_next_round)
-
-    def _on_next_round(self) -> None:
-        self._ends = 0.0

@@ -13,7 +13,7 @@ _EXPORTS = {
     "client": ["Cluster", "Lock", "Rows", "Transaction"],
     "client.aio": ["AsyncCluster"],
     "client.cancellation": ["Cancelled", "CancelScope"],
-    "client.locks": ["AsyncLock"],
+    "protocol.leases": ["AsyncLock"],
     "client.transaction": ["AsyncTransaction"],
     "conf": ["get_cluster"],
     "drf": ["exception_handler"],
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from txstore.client.aio import AsyncCluster as AsyncCluster
     from txstore.client.cancellation import Cancelled as Cancelled
     from txstore.client.cancellation import CancelScope as CancelScope
-    from txstore.client.locks import AsyncLock as AsyncLock
     from txstore.client.transaction import AsyncTransaction as AsyncTransaction
     from txstore.conf import get_cluster as get_cluster
     from txstore.drf import exception_handler as exception_handler
@@ -66,6 +65,7 @@ if TYPE_CHECKING:
     from txstore.mapreduce.jobs import JobFailed as JobFailed
     from txstore.mapreduce.jobs import map_reduce as map_reduce
     from txstore.problems import problem_response as problem_response
+    from txstore.protocol.leases import AsyncLock as AsyncLock
     from txstore.transactions import current_transaction as current_transaction
     from txstore.transactions import on_commit as on_commit
     from txstore.transactions import transactional as transactional

@@ -6,7 +6,7 @@ one_shot.py runs a one-shot request, and interactive.py holds the interactive tr
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -50,6 +50,7 @@ from nodes.messages import (
     LockWaited,
     SpoolRequest,
 )
+from nodes.sql.interruptions import missing_lock
 from txstore.errors import (
     BadRequest,
     StoreError,
@@ -61,7 +62,6 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.applications import limit_of
-from txstore.protocol.effects import NEEDS_LOCK
 from txstore.protocol.requests import ACTIVE, MAX_STALENESS_MS, MAX_TIMEOUT_MS, UNDECIDED, Reply, Request
 from txstore.protocol.workload import SYSTEM_PREFIX
 
@@ -89,6 +89,7 @@ class Gateway(Services):
         self.sequences = SequenceAllocator(host, attempts, self._deadlines, self.rpc)
         self.snapshots = SnapshotRegistry(host)
         self.footprints = {}
+        self.large_writes = deque(maxlen=MAX_IN_FLIGHT_PER_USER)
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.interactive = InteractiveTxns(self)
@@ -132,10 +133,13 @@ class Gateway(Services):
         except Exception as error:  # an earlier request under the same key would have failed here, too
             on_end(error if isinstance(error, StoreError) else internal_error(error))
             return lambda: None
-        self._in_flight[user] += 1
+        self.start(one_shot, on_end)
+        return partial(self.abandon, one_shot)
+
+    def start(self, one_shot: OneShotRequest, on_end: Callable[[Reply | StoreError], None]) -> None:
+        self._in_flight[one_shot.user] += 1
         self.requests[one_shot] = on_end
         one_shot.task = Task(one_shot.run(), partial(self._respond, one_shot))
-        return partial(self._abandon, one_shot)
 
     def admit(self, request: Request, user: int | None = None) -> None:
         """Raises a StoreError if the request is malformed or too large, or the user or the node is at its limit."""
@@ -165,7 +169,7 @@ class Gateway(Services):
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = result.info.code if isinstance(result, StoreError) else result.state
-        if isinstance(result, Reply) or NEEDS_LOCK not in result.info.detail:  # otherwise it will come again
+        if isinstance(result, Reply) or missing_lock(result.info) is None:  # otherwise it will come again
             if one_shot.kind != "read" or not one_shot.is_on_system_table():
                 self.host.counts.finished(one_shot.kind, outcome, seconds)
             self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, isinstance(result, StoreError))
@@ -173,7 +177,8 @@ class Gateway(Services):
             self._in_flight[one_shot.user] -= 1
             on_end(result)
 
-    def _abandon(self, one_shot: OneShotRequest) -> None:
+    def abandon(self, one_shot: OneShotRequest) -> None:
+        """Stops a request whose answer nobody wants any more."""
         if self.requests.pop(one_shot, None) is not None:
             self._in_flight[one_shot.user] -= 1
             one_shot.cancel(TransactionAborted(CLIENT_DISCONNECTED, sqlstate="57014"), is_awaited=False)

@@ -25,7 +25,7 @@ from nodes.core.txn.gateway.attempt import Aborted, Attempt, Committed, Unknown,
 from nodes.core.txn.gateway.session import DONE, TxnSession
 from nodes.gateway.base.errors import IDLE, ROLLED_BACK, txn_timed_out
 from nodes.gateway.base.ownership import ownership_error
-from nodes.gateway.base.tasks import Task, deadline_after
+from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.effects import has_last_writes
@@ -38,6 +38,7 @@ from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING, GatewayStatusResponse
 from nodes.recorders import activity
 from nodes.recorders.trace import STATEMENT_CHARACTERS, STATEMENTS_KEPT
+from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.schema import CATALOG_TABLE
@@ -57,8 +58,8 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.classifier import DDL
-from txstore.protocol.effects import NEEDS_LOCK, NEXTVAL, SETVAL, compacted
-from txstore.protocol.messages import COMMIT, HEARTBEAT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
+from txstore.protocol.effects import NEXTVAL, SETVAL, compacted
+from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, WAIT, TxnRequest
 from txstore.protocol.requests import (
     ABORTED,
     ACTIVE,
@@ -103,6 +104,8 @@ class InteractiveTxn:
         self.held_locks: list[str] = []  # like `lock_wait`, it comes from the last call
         self.lock_wait: NamedLockWait | None = None
         self.is_busy = self.is_done = self.skips_queue = self.only_waits = False
+        self.may_idle = False  # only the settings of its SQL session limit its pauses
+        self.outcome: Reply | StoreError | None = None
         self._is_failed = self._is_numbered = False
         self._now_us = host.clock_ms() * 1000  # now() is the same in all its statements, as in PostgreSQL
         self._context: StatementContext | None = None  # of the client's last statement
@@ -146,6 +149,11 @@ class InteractiveTxn:
             callback(self._last_response)
         else:
             self._waiting.append(callback)
+
+    def end_of_call(self) -> Future[None]:
+        ended: Future[None] = Future()
+        self._waiting.append(lambda response: ended.resolve())
+        return ended
 
     def _dispatch(self, message: TxnRequest, deadline: int) -> None:
         self.held_locks, self.lock_wait = message.held_locks, None
@@ -247,7 +255,7 @@ class InteractiveTxn:
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
         bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6
-        if isinstance(results, StoreError) and NEEDS_LOCK in results.info.detail and not self.is_done:
+        if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
             self._respond(results)  # the statement is undone, and will come again
             return
         statistics.record_run(bounds, self.user, seconds, is_failed=isinstance(results, StoreError))
@@ -355,6 +363,7 @@ class InteractiveTxn:
     def _end(self, result: Reply | StoreError, cause: str = "", response: Results | None = None) -> None:
         """An abort has a `cause`. The current call gets `response` if there is one, and all others get `result`."""
         self.is_done = True
+        self.outcome = result
         self._registry.attempts.running.pop(self.txn, None)
         if isinstance(result, Reply):
             result.results = [Result(notices=self._access.notices)] if self._access.notices else []
@@ -438,19 +447,19 @@ class InteractiveTxns:
         elif ids.node_of(txn) != host.node:
             self.forwarder.forward(ids.node_of(txn), message, callback)
         elif txn in self.open:
-            self._handle_open(self.open[txn], message, callback)
+            self.call(self.open[txn], message, callback)
         else:
-            callback(self._late_response(txn, message.op))
+            callback(self._late_response(txn, self._outcomes.get(txn), message.op))
 
     def abandon(self, message: TxnRequest) -> None:
-        """Handles a client that left before its answer: asks for a rollback, except after these two calls."""
-        if message.op not in (COMMIT, HEARTBEAT):
+        """Handles a client that left before its answer: asks for a rollback, except after COMMIT."""
+        if message.op != COMMIT:
             self.handle(replace(message, op=ROLLBACK, statements=[]), lambda result: None)
 
-    def _handle_open(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
-        if message.op == HEARTBEAT:
-            transaction.used_at = self.host.now
-            callback([])
+    def call(self, transaction: InteractiveTxn, message: TxnRequest, callback: Respond) -> None:
+        """Makes a call for the owner of one of this gateway's transactions."""
+        if transaction.outcome is not None:
+            callback(self._late_response(transaction.txn, transaction.outcome, message.op))
         elif message.seq and message.seq == transaction.seq and message.op == transaction.op:
             transaction.repeat_call(callback)
         elif message.seq and message.seq <= transaction.seq:
@@ -463,9 +472,8 @@ class InteractiveTxns:
         else:
             transaction.call(message, callback)
 
-    def _late_response(self, txn: bytes, op: int) -> CallResult:
+    def _late_response(self, txn: bytes, result: Reply | StoreError | None, op: int) -> CallResult:
         """Answers a call for a transaction that is not open. Repeating its commit or rollback is harmless."""
-        result = self._outcomes.get(txn)
         if isinstance(result, Reply):
             reason = "the transaction is committed: it is not open any more"
             return result if op == COMMIT else self._not_open(txn, reason, HAPPENED)
@@ -516,6 +524,8 @@ class InteractiveTxns:
             transaction.session.tick()
             if transaction.may_roll_back and host.now - transaction.begun_at >= age_ticks:
                 transaction.expire(txn_timed_out(host.constants.txn_timeout_ms))
+            elif transaction.may_idle:
+                transaction.used_at = host.now
             elif not transaction.is_busy and not transaction.is_done and host.now - transaction.used_at >= idle_ticks:
                 reason = f"it was idle for {idle_ticks * TICK_MS // 1000} s (interactive_idle_ms)"
                 transaction.expire(TransactionAborted(f"the transaction was rolled back: {reason}", sqlstate="25P03"))

@@ -14,6 +14,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -36,6 +37,7 @@ from nodes.core.txn.messages import (
     Refused,
 )
 from nodes.gateway.base.errors import KEY_TAKEN, StalePlan, is_fenced
+from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.dispatch.as_of import AsOf, parse_request
 from nodes.gateway.dispatch.follower_reads import StalenessBound
@@ -44,7 +46,7 @@ from nodes.gateway.dispatch.reads import LATEST
 from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.effects import add_sequence_effects, extended
-from nodes.gateway.execution.executor import Executor, in_pages, needs_pages
+from nodes.gateway.execution.executor import Executor, needs_pages
 from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
 from nodes.gateway.execution.replay import replay
@@ -56,6 +58,7 @@ from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.reads import ReadContext
+from nodes.sql.interruptions import SelectWrites, missing_lock
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
@@ -74,13 +77,10 @@ from txstore.errors import (
 )
 from txstore.protocol import ids
 from txstore.protocol.classifier import DDL
-from txstore.protocol.effects import DRAWN, NEEDS_LOCK
 from txstore.protocol.requests import (
     ABORTED,
-    ASK_FOR_PAGES,
     COMMITTED,
-    IN_PAGES,
-    RETRY_NOW,
+    PAGE_ROWS,
     SPOOLED,
     UNDECIDED,
     Isolation,
@@ -100,6 +100,18 @@ NEEDS_STEPS = "the statement needs more than one round, so it runs again in step
 AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
 
 
+class RequestOwner(ABC):
+    """An SQL session offers this to its requests."""
+
+    @abstractmethod
+    def as_write(self, request: Request) -> Request:
+        """Adds what the session's writes need, after a SELECT has turned out to be one."""
+
+    @abstractmethod
+    def on_attempt(self, id: str) -> None:
+        """Learns the id of an attempt before any of its messages leaves."""
+
+
 class OneShotRequest:
     """A single-attempt request has `on_started`, which sends the attempt's id to the client or raises a StoreError."""
 
@@ -113,6 +125,7 @@ class OneShotRequest:
         self.read_id, self.begun_at = "", gateway.host.now  # for the list of running work
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
+        self.owner: RequestOwner | None = None
         self.changer: SchemaChanger | None = None
         self.locking: LockingAccess | None = None
         self.snapshot: SnapshotAccess | None = None
@@ -124,6 +137,7 @@ class OneShotRequest:
         self._priority = priority
         self._on_started = on_started
         self._txn = b""
+        self._now_us = 0  # the time with which it was planned; 0 if it needs a plan
         self._record: AttemptRecord | None = None
         self._checking: Task | None = None
         self._results: Results | None = None  # merged before the commit was proposed
@@ -153,26 +167,17 @@ class OneShotRequest:
             self._gateway.admit(self.request, self.user)
             if (page := self.request.statements[0].page) is not None and page.after.startswith(SPOOLED):
                 return await self._fetch_spooled(page)
-            if self.request.session_token > self._gateway.attempts.newest_ts:
-                await self._gateway.attempts.fetch_timestamp(self._deadline)
-            if self._as_of is not None:
-                newest = await self._gateway.statements.wait_for(self._as_of, self._deadline)
-                self._as_of = AsOf(ts=self._as_of.at(newest))
-                self._gateway.snapshots.refuse_cancelled(self.user, self._as_of.ts)
-            if self.request.load_ts:
-                if not 0 < self.request.load_ts < 1 << 63:
-                    raise BadRequest("load_ts is not a timestamp; nothing happened")
-                self._gateway.snapshots.refuse_cancelled(self.user, self.request.load_ts)
-            reply = await self._execute()
+            if self.request.session_token or self._as_of is not None or self.request.load_ts:
+                await self._check_timestamps()
+            if self._priority and self._priority in self._gateway.large_writes:
+                self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
+            reply = await with_restarts(self._run_once, self._prepare_restart)
         except StoreError as error:
             failure = _read_only() if self.request.read_only and DENIED_WRITE in error.info.detail else error
         else:
             return reply if isinstance(reply, Reply) else self._replay(reply)
         if self._idempotency_key is not None:
             return self._replay(await self._find_earlier(self._idempotency_key, failure))
-        if isinstance(failure, SnapshotTooOld) and self.request.max_staleness_ms:  # a fresh snapshot will do as well
-            self.request = replace_fields(self.request, max_staleness_ms=0, read_only=True)
-            return await self.run()
         raise failure
 
     def cancel(self, error: StoreError, is_awaited: bool) -> None:
@@ -184,43 +189,82 @@ class OneShotRequest:
         if (attempt := self._gateway.attempts.running.get(self._txn)) is not None:
             attempt.cancel(is_awaited)
 
-    async def _execute(self) -> Reply | KeyRecord:
-        """Plans and runs the statements, and does so again if a table has changed in between."""
+    async def _check_timestamps(self) -> None:
+        if self.request.session_token > self._gateway.attempts.newest_ts:
+            await self._gateway.attempts.fetch_timestamp(self._deadline)
+        if self._as_of is not None:
+            newest = await self._gateway.statements.wait_for(self._as_of, self._deadline)
+            self._as_of = AsOf(ts=self._as_of.at(newest))
+            self._gateway.snapshots.refuse_cancelled(self.user, self._as_of.ts)
+        if self.request.load_ts:
+            if not 0 < self.request.load_ts < 1 << 63:
+                raise BadRequest("load_ts is not a timestamp; nothing happened")
+            self._gateway.snapshots.refuse_cancelled(self.user, self.request.load_ts)
+
+    async def _run_once(self) -> Reply | KeyRecord:
+        """Plans the statements if necessary, and reads one snapshot or makes one attempt."""
+        if self._now_us:
+            return await self._write(self._now_us)
         statements = self._gateway.statements
         catalog_ts = 0
-        while True:
-            now_us = self._host.clock_ms() * 1000
-            if self._as_of is None:
-                reads_latest = not self.request.max_staleness_ms and self._idempotency_key is None
-                self.bounds = await statements.plan(
-                    self.request.statements, now_us, self.user, self._deadline, reads_latest=reads_latest
-                )
-            else:
-                catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
-            try:
-                if self._needs_locks():
-                    return await self._write(now_us)
-                if self._prefers_cache():
-                    (bound,) = await statements.plan(
-                        in_pages(self.request.statements), now_us, self.user, self._deadline
-                    )
-                    if bound.entry_ids[:1] == self.bounds[0].entry_ids[:1]:
-                        bound.fragments, self.bounds = self.bounds[0].fragments, [bound]  # in case the copy is lost
-                return await self._read(catalog_ts)
-            except StalePlan as stale:
-                version = stale.version
-            except TooLarge as error:
-                if not needs_pages(error, self.request.statements, self.bounds):
-                    raise
-                if self._will_ask_for_pages():
-                    error.info.detail = {ASK_FOR_PAGES: True}
-                    raise
-                if self._on_started is not None and self.kind != "read":  # the client makes the next attempt
-                    error.info.detail = {**error.info.detail, IN_PAGES: True}
-                    raise
-                self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
-                continue
-            await statements.catch_up(version, self._deadline)
+        self._now_us = now_us = self._host.clock_ms() * 1000
+        if self._as_of is None:
+            reads_latest = not self.request.max_staleness_ms and self._idempotency_key is None
+            self.bounds = await statements.plan(
+                self.request.statements, now_us, self.user, self._deadline, reads_latest=reads_latest
+            )
+        else:
+            catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
+        if self._needs_locks():
+            return await self._write(now_us)
+        if self._prefers_cache():
+            (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)
+            if bound.entry_ids[:1] == self.bounds[0].entry_ids[:1]:
+                bound.fragments, self.bounds = self.bounds[0].fragments, [bound]  # in case the copy is lost
+        return await self._read(catalog_ts)
+
+    async def _prepare_restart(self, reason: Reason, failure: Exception) -> bool:
+        request = self.request
+        if reason is Reason.NEEDS_STEPS:
+            return True
+        if reason is Reason.LOST_CONFLICT:
+            await self._assign_priority(self._deadline)
+            return True
+        if isinstance(failure, StalePlan):
+            await self._gateway.statements.catch_up(failure.version, self._deadline)
+        elif isinstance(failure, SelectWrites) and not request.read_only and self.kind == "read":
+            self._become_write(failure)
+        elif isinstance(failure, TooLarge) and needs_pages(failure, request.statements, self.bounds):
+            await self._use_pages()
+        elif reason is Reason.SNAPSHOT_TOO_OLD and request.max_staleness_ms:
+            self.request = replace_fields(request, max_staleness_ms=0, read_only=True)
+        else:
+            return False
+        self._now_us = 0
+        return True
+
+    def _become_write(self, failure: SelectWrites) -> None:
+        self.kind = "write"
+        self.snapshot = None
+        self.request = replace_fields(self.request, statements=as_writes(self.request.statements, failure))
+        if self.owner is not None:
+            self.request = self.owner.as_write(self.request)
+            self._idempotency_key = idempotency_key_of(self.request, self.user)
+
+    async def _use_pages(self) -> None:
+        """A session reads a large result from its snapshot page by page, so that a dump needs no temporary files."""
+        if self._on_started is not None and self.kind != "read":  # only the client may begin another attempt
+            await self._assign_priority(self._deadline)
+            self._gateway.large_writes.append(self._priority)
+            raise TransactionAborted(
+                NEEDS_STEPS, retryable=True, transaction=self.id, detail={"age": self._priority.hex()}
+            )
+        self.request = replace_fields(self.request, statements=in_pages(self.request.statements))
+        first = self.request.statements[0]
+        if self.kind == "read" and len(self.bounds) == 1 and first.may_spool and first.page is None:
+            first.page = PageRequest(PAGE_ROWS)
+            self.request.read_only = True
+            self.request.needs_snapshot_ts = True
 
     def _needs_locks(self) -> bool:
         """Raises BadRequest if the options of the request contradict its statements."""
@@ -247,11 +291,6 @@ class OneShotRequest:
     def _prefers_cache(self) -> bool:
         is_fresh = len(self.bounds) == 1 and self._as_of is None
         return is_fresh and self._gateway.table_cache.replaces_pushdown(self.bounds[0])
-
-    def _will_ask_for_pages(self) -> bool:
-        """The SQL server does that for a large read, so that a dump needs no temporary files."""
-        first = self.request.statements[0]
-        return self.kind == "read" and len(self.bounds) == 1 and first.may_spool and first.page is None
 
     async def _fetch_spooled(self, page: PageRequest) -> Reply:
         self.kind = "read"
@@ -329,20 +368,17 @@ class OneShotRequest:
     # -- writing
 
     async def _write(self, now_us: int) -> Reply | KeyRecord:
-        """Makes attempts until one ends for good. Returns the key's record if an earlier request has the key."""
-        while True:
-            outcome = await (
-                self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us)
-            )
-            if isinstance(outcome, Committed):
-                return await self._reply(outcome)
-            if isinstance(outcome, KeyConflict):
-                return outcome.key_record
-            if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
-                raise await self._error(outcome)
-            if outcome.refusal.cause in (STALE, RETIRED):
-                raise StalePlan(outcome.refusal.version)
-            await self._assign_priority(self._deadline)
+        """Makes one attempt. Returns the key's record if an earlier request has the key."""
+        outcome = await (self._change_schema(now_us) if self.bounds[0].kind == DDL else self._run_statements(now_us))
+        if isinstance(outcome, Committed):
+            return await self._reply(outcome)
+        if isinstance(outcome, KeyConflict):
+            return outcome.key_record
+        if not isinstance(outcome, Aborted) or not self._may_retry(outcome.refusal):
+            raise await self._error(outcome)
+        if outcome.refusal.cause in (STALE, RETIRED):
+            raise StalePlan(outcome.refusal.version)
+        raise Restart(Reason.LOST_CONFLICT)
 
     async def _run_statements(self, now_us: int) -> AttemptOutcome:
         self._round = None
@@ -391,8 +427,9 @@ class OneShotRequest:
         try:
             await execution.check(self.request.conditions, now_us)
         except NotSupported as error:
-            if NEEDS_LOCK in error.info.detail:
-                error.info.statement, error.info.detail[DRAWN] = 0, self.bounds[0].drawn
+            if (missing := missing_lock(error.info)) is not None:
+                error.info.statement = 0
+                missing.drawn = self.bounds[0].drawn
             raise
         if self._ddl is not None:
             await self._ddl.before_commit(self._deadline)
@@ -411,8 +448,7 @@ class OneShotRequest:
         if not self._needs_steps(outcome):
             self._gateway.statistics.record_access(single.accesses())
         elif self._on_started is None:  # otherwise the client makes the next attempt
-            self._round = None
-            return None
+            raise Restart(Reason.NEEDS_STEPS)
         return outcome
 
     def _needs_steps(self, outcome: AttemptOutcome) -> bool:
@@ -503,6 +539,8 @@ class OneShotRequest:
         self._priority = self._priority or priorities.provisional_priority(txn)
         if self._on_started is not None:
             self._on_started(self.id)
+        if self.owner is not None:
+            self.owner.on_attempt(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.request.statements[0]
         is_routine = (
@@ -594,7 +632,7 @@ class OneShotRequest:
         error = self._gateway.attempts.failure(outcome, self._may_read)[0]
         add_sequence_effects(error, self.bounds)
         if self._needs_steps(outcome):
-            error = TransactionAborted(NEEDS_STEPS, retryable=True, detail={RETRY_NOW: True})
+            error = TransactionAborted(NEEDS_STEPS, retryable=True)
         if self._cancelled is not None and error.info.outcome == DID_NOT_HAPPEN:
             error = self._cancelled
         error.info.transaction = error.info.transaction or self.id

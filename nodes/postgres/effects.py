@@ -10,6 +10,7 @@ import msgspec
 
 from nodes.postgres.connection import PostgresConnection
 from nodes.sql.catalog import Catalog
+from nodes.sql.interruptions import MissingLock
 from nodes.sql.plan import GatherPlan
 from nodes.sql.schema import SequenceState
 from txstore.errors import NotSupported, TooLarge
@@ -64,7 +65,7 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
     for number, each in reversed(reports):
         is_undone, count = number >= count, min(number, count)
         if each.kind in _LOCK_REQUESTS:
-            raise _lock_needed(each)
+            raise MissingLock(each).as_error()
         if is_undone and unlocks_later and each.kind in (LOCK, UNLOCK):
             raise NotSupported("pg_advisory_unlock after an exception has ended a block that locked or unlocked")
         if plan.context.refilled and each.kind in (SET, SET_LOCAL):  # its owner must not change another's session
@@ -85,7 +86,7 @@ def of_failure(connection: PostgresConnection) -> tuple[list[Effect], NotSupport
     found = list[Effect]()
     for _, each in _reports(connection):
         if each.kind in _LOCK_REQUESTS:
-            return list(dict.fromkeys(found))[:MAX_LOCK_CALLS], _lock_needed(each)
+            return list(dict.fromkeys(found))[:MAX_LOCK_CALLS], MissingLock(each).as_error()
         if each.kind in (LOCK, XACT_LOCK, UNLOCK):
             found.append(each)
     return effects.compacted(found)[:MAX_LOCK_CALLS], None
@@ -120,9 +121,3 @@ def _is_valid(effect: Effect) -> bool:
     if effect.kind in (SET, SET_LOCAL):
         return _SETTINGS.fullmatch(effect.name) is not None and "\0" not in (effect.value or "")
     return effect.kind in (LOCK, XACT_LOCK, UNLOCK, *_LOCK_REQUESTS) and _KEY.fullmatch(effect.name) is not None
-
-
-def _lock_needed(request: Effect) -> NotSupported:
-    """A client sees this error only where its session cannot run the statement again."""
-    message = "an advisory lock at this place: take it in an earlier statement"
-    return NotSupported(message, detail={effects.NEEDS_LOCK: request})

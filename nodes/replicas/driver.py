@@ -52,6 +52,7 @@ from nodes.core.work import CorruptionDetected, Work, WorkCallback
 from nodes.environment import Environment, JournalWriter, Network
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.gateway import Gateway
+from nodes.gateway.sessions.manager import SessionManager
 from nodes.messages import (
     CONSISTENCY_MESSAGES,
     GATEWAY_CODE,
@@ -675,6 +676,7 @@ class Driver:
         for name in self.placement.local_groups(records):
             self.loader.build(name, records.get(ids.group_code(name), []))
         self.gateway = Gateway(self, self.catalog)
+        self.sessions = SessionManager(self.gateway)
 
     def _start_jobs(self, node_records: Callable[[], list[bytes]], boundaries: Sequence[SegmentBoundary]) -> None:
         """Starts the background jobs that need the replicas."""
@@ -888,6 +890,7 @@ class Driver:
         self.router.tick()
         self.gossip.tick()
         self.gateway.tick()
+        self.sessions.tick()
         self.placement.tick()
         self.mover.tick()
         self.reporter.tick()

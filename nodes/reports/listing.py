@@ -10,7 +10,13 @@ import heapq
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
-from nodes.sql.databases import all_databases, database_def, find_database, require_database, session_defaults
+from nodes.sql.databases import (
+    all_databases,
+    database_def,
+    database_info,
+    find_database,
+    require_database,
+)
 from nodes.sql.schema import ColumnDef, TableDef
 from nodes.sql.values.types import to_client
 from nodes.sql.versions import schema_object
@@ -23,7 +29,7 @@ from txstore.protocol.messages import (
     TablesResponse,
 )
 from txstore.protocol.namespaces import namespace_of
-from txstore.protocol.requests import DatabaseInfo, SchemaObject, ShardInfo, TableColumn, TableInfo
+from txstore.protocol.requests import SchemaObject, ShardInfo, TableColumn, TableInfo
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 MAX_TABLES = 500
@@ -39,13 +45,8 @@ def answer(catalog: Catalog, request: CatalogRequest) -> TablesResponse | Defini
     if isinstance(request, DefinitionsRequest):
         return DefinitionsResponse(request.request_id, definitions(catalog, request.after))
     found = [find_database(catalog.table, request.name)] if request.name else [*all_databases(catalog.objects)]
-    return DatabasesResponse(request.request_id, [_database(catalog, each) for each in found if each is not None])
-
-
-def _database(catalog: Catalog, entry: TableDef) -> DatabaseInfo:
-    detail = database_def(entry)
-    return DatabaseInfo(
-        entry.short_name, detail.namespace, detail.allows_connections, session_defaults(catalog.table, entry)
+    return DatabasesResponse(
+        request.request_id, [database_info(catalog.table, each) for each in found if each is not None]
     )
 
 

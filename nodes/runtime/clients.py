@@ -14,6 +14,7 @@ from nodes.core.oracle import at_ms
 from nodes.gateway.base.ownership import ANY_USER, SYSTEM_USER, cancel_error
 from nodes.gateway.base.tasks import Canceller, deadline_after
 from nodes.gateway.gateway import Gateway
+from nodes.gateway.sessions.manager import SessionManager
 from nodes.messages import response_codec
 from nodes.network.connection import Connection
 from nodes.reports import listing, trace_annotations
@@ -39,6 +40,7 @@ from txstore.protocol.messages import (
     TxnRequest,
     TxnResponse,
 )
+from txstore.protocol.relay import NodeState
 from txstore.protocol.requests import OpenTxnInfo, Reply, Statement, are_values
 from txstore.protocol.roles import ADMIN
 
@@ -59,7 +61,9 @@ class ClientHandler:
         fan_out: FanOut,
         load: LoopLoad | None = None,
         nodes: Callable[[], NodeList] = lambda: NodeList(0, {}),
+        sessions: Callable[[], SessionManager | None] = lambda: None,
     ) -> None:
+        self._sessions = sessions
         self._nodes = nodes
         self._sent_nodes: dict[Connection, NodeList] = {}
         self._gateway = gateway
@@ -93,6 +97,9 @@ class ClientHandler:
             except Forbidden as refusal:
                 _send_error(connection, message.request_id, refusal)
                 return
+        if isinstance(message, messages.RelayRequest):
+            self._on_relay(connection, message)
+            return
         if isinstance(message, _TRANSACTIONAL):
             self._on_transactional(connection, message)
             return
@@ -106,6 +113,25 @@ class ClientHandler:
         self._sent_nodes.pop(connection, None)
         for stop in list(self._running.pop(connection, {}).values()):
             stop()
+        if (sessions := self._sessions()) is not None:
+            sessions.on_lost(connection)
+
+    def _on_relay(self, connection: Connection, message: messages.RelayRequest) -> None:
+        if (sessions := self._sessions()) is None:
+            _send(connection, messages.RelayResponse([NodeState()]))
+        else:
+            sessions.receive(connection, message.items, partial(self._send_batch, connection))
+
+    def _send_batch(self, connection: Connection, items: list[Any]) -> None:
+        _send(connection, messages.RelayResponse(items, self._unsent_nodes(connection)))
+        connection.flush()
+
+    def _unsent_nodes(self, connection: Connection) -> NodeList | None:
+        nodes = self._nodes()
+        if self._sent_nodes.get(connection) is nodes or not connection.is_open:
+            return None
+        self._sent_nodes[connection] = nodes
+        return nodes
 
     def _on_transactional(self, connection: Connection, message: ExecuteRequest | BeginRequest | TxnRequest) -> None:
         gateway = self._gateway()
@@ -179,7 +205,7 @@ class ClientHandler:
         priority = self._priority(connection, message, horizon)
         if priority is not None:
             callback = self._responder(connection, message.request_id, self._begin_response)
-            gateway.interactive.begin(message.user, priority, callback, message.only_waits)
+            gateway.interactive.begin(message.user, priority, callback)
 
     def _begin_response(self, request_id: int, info: OpenTxnInfo) -> BeginResponse:
         return BeginResponse(request_id, info, self._signer().to_text(ids.priority_of(ids.from_text(info.id))))
@@ -291,10 +317,8 @@ class ClientHandler:
                 _send(connection, ErrorResponse(request_id, self._signed(result.info)))
                 return
             response = make_response(request_id, result)
-            if isinstance(response, (ExecuteResponse, messages.ChangesResponse)) and connection.is_open:
-                nodes = self._nodes()
-                if self._sent_nodes.get(connection) is not nodes:
-                    response.nodes = self._sent_nodes[connection] = nodes
+            if isinstance(response, (ExecuteResponse, messages.ChangesResponse)):
+                response.nodes = self._unsent_nodes(connection)
             _send(connection, response)
 
         return callback

@@ -119,6 +119,7 @@ class Node:
             lambda: self.driver.gateway if self.driver else None,
             self._fan_out,
             nodes=self._list_nodes,
+            sessions=lambda: self.driver.sessions if self.driver else None,
         )
         self._node_list = NodeList(0, config.nodes)
 
@@ -422,6 +423,8 @@ class Node:
     def _stop(self) -> None:
         """Handles SIGTERM: hands over all leaderships, and then exits."""
         log.info("n%d stops", self.config.node)
+        if self.driver is not None:
+            self.driver.sessions.stop()
         if self.driver is not None and len(self.addresses) > 1:
             self.driver.transfer_leadership()
             self._loop.call_later(HAND_OVER_S, self._end, 0)

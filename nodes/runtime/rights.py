@@ -52,6 +52,7 @@ _MESSAGES: dict[type, str] = {
     messages.CommitsRequest: MONITOR,
     messages.MetricsRequest: MONITOR,
     messages.PlacementRequest: MONITOR,
+    messages.BeginRequest: "",
     messages.ActivityRequest: MONITOR,
     messages.StatisticsRequest: MONITOR,
     messages.TableSizesRequest: MONITOR,
@@ -91,8 +92,6 @@ def restrict(message: Any, application: Certificate) -> None:
             _refuse(message.request.statements, _SCANS)
         message.request.statements = [_restricted(each, application) for each in message.request.statements]
         message.request.conditions = _fences(message.request.conditions, application)
-    elif isinstance(message, messages.BeginRequest):
-        message.only_waits = False  # its limit would not count such a transaction
     elif isinstance(message, TxnRequest) and message.op == messages.COMMIT:
         message.statements = _fences(message.statements, application)
     elif isinstance(message, TxnRequest):

@@ -52,6 +52,9 @@ class SystemEnvironment:
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(callback)
 
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        return self._loop.call_later(delay_ms / 1000, callback).cancel
+
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         def done(future: Future[Any]) -> None:
             error = future.exception()

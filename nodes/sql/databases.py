@@ -10,7 +10,7 @@ from nodes.sql.schema import BIGINT, DATABASE, ColumnDef, DatabaseDef, Locale, T
 from txstore.errors import BadRequest
 from txstore.protocol.database_commands import schemas_in, set_locale_sql
 from txstore.protocol.namespaces import BUILT_IN, DATABASE_PREFIX
-from txstore.protocol.requests import DEFAULT_DATABASE, Isolation
+from txstore.protocol.requests import DEFAULT_DATABASE, DatabaseInfo, Isolation
 
 DEFAULT_LOCALE = Locale("builtin", "C", "C.UTF-8", "C.UTF-8")
 _EMPTY = TableDef(0, "", 0, 1, (ColumnDef("one", BIGINT, True),), (0,), (0,), kind=DATABASE)
@@ -83,3 +83,8 @@ def session_defaults(lookup: Callable[[str], TableDef | None], entry: TableDef) 
 def all_databases(entries: Iterable[TableDef]) -> list[TableDef]:
     found = _BUILT_IN | {each.short_name: each for each in entries if _is_database(each)}
     return [found[name] for name in sorted(found)]
+
+
+def database_info(lookup: Callable[[str], TableDef | None], entry: TableDef) -> DatabaseInfo:
+    detail = database_def(entry)
+    return DatabaseInfo(entry.short_name, detail.namespace, detail.allows_connections, session_defaults(lookup, entry))

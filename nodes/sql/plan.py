@@ -395,7 +395,7 @@ class BoundStatement(msgspec.Struct, array_like=True):
     absent: tuple[str, ...] = ()  # see `Plan`
     outline: str = ""  # see outline.py
     explain_format: str = "text"
-    drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see DRAWN in effects.py
+    drawn: dict[int, tuple[int, bool, int]] | None = None  # known after its code has run; see `Statement.drawn`
     effects: list[Effect] = []  # known before its rows are written
     grants: list[tuple[str, int, int]] = []  # those of its plan, if a shard can confirm them before they matter
 

@@ -11,6 +11,7 @@ from nodes.core.consistency_check import DigestRows
 from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
+from nodes.pgwire.conversions import DecodeParameters, EncodeRows, ReadCopyData, SplitQuery, WriteCopyData
 from nodes.postgres import ddl, evaluation
 from nodes.postgres.code import EvaluateCode
 from nodes.postgres.exclusion import CheckExclusion
@@ -99,7 +100,7 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
         | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
         | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
-        | CopySlots | RestoreRows
+        | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
     )  # fmt: skip
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import psycopg
 
+from nodes.pgwire.messages import MessageReader, cells, framed, strings
 from tests.support.waiting import TIMEOUT_S
-from txstore.server.pgwire.wire.messages import MessageReader, cells, framed, strings
 
 SYNC, FLUSH = framed(b"S"), framed(b"H")
 

@@ -11,10 +11,10 @@ import psycopg
 import pytest
 from psycopg import pq
 
+from nodes.pgwire.messages import framed, strings
 from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import sampled
-from txstore.server.pgwire.wire.messages import framed, strings
 
 ConnectionPair = tuple[psycopg.Connection[Any], psycopg.Connection[Any]]
 

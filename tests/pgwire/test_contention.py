@@ -15,11 +15,11 @@ import pytest
 from psycopg.conninfo import make_conninfo
 
 from monitoring.pages.transactions import detail_context
+from nodes.gateway.sessions.base.users import MAX_REQUESTS
 from tests.sql.suites.sessions import SuiteSession
 from tests.support.cluster import ROOT
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
-from txstore.server.pgwire.users import MAX_REQUESTS
 
 CLIENTS, ROUNDS = 6, 3
 TAKE, READ = "UPDATE product SET sold = sold + 1 WHERE id = {}", "SELECT sold FROM product WHERE id = {}"

@@ -2,8 +2,8 @@
 
 import pytest
 
-from txstore.server.pgwire.wire.copy_formats import CopyOptions, CsvFormat, TextFormat
-from txstore.server.pgwire.wire.encodings import UTF8
+from nodes.pgwire.copy_formats import CopyOptions, CsvFormat, TextFormat
+from nodes.pgwire.encodings import UTF8
 
 ROWS = [["1", "\nb"], ["\r\n", 'a"\n"'], ["2", None], ["\\", "\t,\n"]]
 

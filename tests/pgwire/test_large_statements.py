@@ -13,15 +13,15 @@ from uuid import uuid4
 import psycopg
 import pytest
 
+from nodes.pgwire.settings import SessionSettings
 from tests.support.node_processes import directory_of, kill_all, pids_of
 from tests.support.sql_server import serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_MS, eventually, from_all_nodes
 from txstore.errors import BadRequest, TooLarge, TransactionAborted
 from txstore.protocol.ids import MAX_USER
-from txstore.protocol.requests import ASK_FOR_PAGES, MAX_TIMEOUT_MS, Request, Statement
+from txstore.protocol.requests import MAX_TIMEOUT_MS, SPOOLED, Request, Statement
 from txstore.protocol.workload import LOADING
-from txstore.server.pgwire.settings import SessionSettings
 
 LIMITS = (
     "nodes.core.txn.participant.row_locks:MAX_ROW_LOCKS=220",
@@ -418,9 +418,8 @@ def test_a_cached_result_beyond_the_quota_comes_from_the_shards_in_pages(client)
     wait_for_cache(client)
     sql = f"SELECT {', '.join(['bytes'] * 60)} FROM account WHERE id % 1000 % 999 < $1"
     assert len(client.query(sql, [2])) == 1
-    with pytest.raises(TooLarge) as raised:
-        client.submit(Request([Statement(sql, [999], may_spool=True)], TIMEOUT_MS))
-    assert ASK_FOR_PAGES in raised.value.info.detail
+    first = client.submit(Request([Statement(sql, [999], may_spool=True)], TIMEOUT_MS)).results[0]
+    assert first.rows and not first.next.startswith(SPOOLED)
 
 
 def test_a_search_that_ignores_case_uses_the_cache(client):

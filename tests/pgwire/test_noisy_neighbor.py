@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import select
 import socket
 import time
@@ -12,11 +11,10 @@ from contextlib import ExitStack, closing, suppress
 import psycopg
 import pytest
 
-from nodes.fairness import TIME_SLICE_S, TimeSlicer
+from nodes.pgwire.messages import framed
 from tests.pgwire.raw import SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
-from txstore.server.pgwire.wire.messages import framed
 
 ARRAY = "SELECT string_to_array(repeat('::,', 100000) || '::', ',')::inet[]"
 WIDE = "SELECT chr(128512) || repeat('x', 8000000)"  # further rows would wait on a node's disk
@@ -34,7 +32,7 @@ FLOODS = {
     },
 }
 MEMORY_HOGS = {  # these many connections together exceed a user's memory
-    "many statements": (3, query("SELECT pg_sleep(600);" + "END;" * 200_000)),
+    "many statements": (12, query("SELECT pg_sleep(600);" + "END;" * 49_000)),
     "an unread result": (8, parse(WIDE) + bind() + execute(max_rows=2**31 - 1) + SYNC),
     "an unfinished row": (40, query("COPY t FROM STDIN") + framed(b"d", b"x" * 7_900_000)),
 }
@@ -119,29 +117,3 @@ def test_listing_the_cursors_of_a_session_takes_little_memory(server: SqlServer)
         before = server.resident_mb()
         assert "D b'\\x00\\x01\\x00\\x00\\x00\\x0250'" in raw.send(query("SELECT count(*) FROM pg_cursors"))
         assert server.resident_mb() < before + 50
-
-
-def test_a_user_gets_no_more_of_the_loop_with_more_connections() -> None:
-    async def scenario() -> list[str]:
-        done, greedy, light = list[str](), TimeSlicer(), TimeSlicer()
-
-        async def flood() -> None:
-            for _ in range(2):
-                await greedy.take()
-                until = time.monotonic() + 1.1 * TIME_SLICE_S
-                while time.monotonic() < until:
-                    pass
-                done.append("greedy")
-
-        async def send() -> None:
-            for _ in range(3):
-                await light.take()
-                await asyncio.sleep(0)
-            done.append("light")
-
-        await asyncio.gather(*(flood() for _ in range(30)), send())
-        return done
-
-    done = asyncio.run(scenario())
-    assert done.count("greedy") == 60
-    assert done.index("light") < 15

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 
 from txstore.server.config.environment import sql_proxies
-from txstore.server.pgwire.wire import startup
-from txstore.server.pgwire.wire.channel import FrontendChannel
+from txstore.server.pgwire import startup
+from txstore.server.pgwire.channel import FrontendChannel
 
 HEADER = b"PROXY TCP4 203.0.113.9 10.0.0.1 40000 5432\r\n"
 

@@ -1,4 +1,4 @@
-"""Checks the rows that the SQL server holds for a client."""
+"""Checks the rows that a session holds for its client."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from nodes.gateway.sessions.store import result_sets
+from nodes.gateway.sessions.store.result_sets import ResultSet, size_of
 from txstore.protocol.requests import Result
-from txstore.server.pgwire.store import result_sets
-from txstore.server.pgwire.store.result_sets import ResultSet, size_of
 
 
 def test_a_cursor_reports_its_size_after_each_page_that_it_loads() -> None:
@@ -32,7 +32,7 @@ def test_a_large_scroll_cursor_reaches_every_row_and_holds_one_of_its_later_page
         return Result(rows=pages[len(cursor)], next=cursor + b"." if len(cursor) < 4 else b"")
 
     async def text(part: ResultSet) -> str:
-        return "".join([row[0] async for batch in part.batches() for row in batch])
+        return "".join([row[0] for row in await part.all_rows()])
 
     monkeypatch.setattr(result_sets, "SCROLL_BYTES", 0)
     rows = ResultSet("SELECT", asyncio.run(next_page(b"")), next_page=next_page)

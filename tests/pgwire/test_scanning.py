@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import pytest
 
+from nodes.pgwire import commands
 from tests.pgwire.sessions import differences
 from txstore.errors import BadRequest
-from txstore.server.pgwire import commands
 
 PIECES = (
     " ", " ", ";", ",", "-", ".", "e", "a", '"', "'", "$", "$a$", "--", "\n", "/*", "*/", "\\", "(", ")", " into ",
@@ -41,7 +41,8 @@ def test_a_cached_shape_gives_the_command_that_scanning_would() -> None:
         for _ in range(4):
             text = template.format(*rng.choices(VALUES, k=7))
             with suppress(BadRequest):  # the number of a parameter is too high
-                assert commands.split(text) == commands._split(text), text
+                assert commands.cached(text) in (None, commands.split(text)), text
+                commands.remember(text, commands.split(text))
 
 
 @pytest.mark.parametrize("column", ["jpg_url", "long_description", "'pg_class'"])

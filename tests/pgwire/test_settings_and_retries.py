@@ -12,11 +12,11 @@ import psycopg
 import pytest
 from psycopg import errors
 
+from nodes.pgwire.messages import framed
 from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import SqlServer
 from tests.support.tiers import long, sampled
 from tests.support.waiting import eventually
-from txstore.server.pgwire.wire.messages import framed
 
 pytestmark = pytest.mark.usefixtures("serializable")
 

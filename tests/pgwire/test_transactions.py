@@ -17,12 +17,12 @@ import psycopg
 import pytest
 from psycopg import errors
 
+from nodes.pgwire.errors import error_fields
 from tests.pgwire.raw import FLUSH, SYNC, RawConnection, bind, describe, execute, parse, query
 from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.errors import OutcomeUnknown
-from txstore.server.pgwire.errors import error_fields
 
 Connection = psycopg.Connection[Any]
 

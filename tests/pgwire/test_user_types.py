@@ -13,9 +13,9 @@ import psycopg
 import pytest
 from psycopg.types.enum import EnumInfo, register_enum
 
+from nodes.gateway.sessions.store.user_types import MAX_PARTS
+from nodes.pgwire.types import MAX_DEPTH
 from tests.support.sql_server import SqlServer, serve_sql
-from txstore.server.pgwire.store.user_types import MAX_PARTS
-from txstore.server.pgwire.wire.types import MAX_DEPTH
 
 TYPES = """CREATE TYPE mood AS ENUM ('fine', 'cr\u00f6ss'); CREATE DOMAIN small AS int CHECK (VALUE < 10);
     CREATE TYPE entry AS (moods mood[], size small, note text, day date); CREATE TYPE page AS (top entry, rest entry[]);

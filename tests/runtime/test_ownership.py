@@ -106,7 +106,7 @@ class FakeNode:
     def send(self, payload: bytes) -> None:
         self.responses.append(response_codec.decode(payload))
 
-    def begin(self, user: int, priority: bytes, callback: Any, only_waits: bool) -> None:
+    def begin(self, user: int, priority: bytes, callback: Any) -> None:
         self.priorities.append(priority)
         callback(OpenTxnInfo(ids.to_text(TXN), 1, 1))
 

@@ -10,9 +10,8 @@ import pytest
 from tests.sim.actors import TIMEOUT_MS, Actor, ActorRunner
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.simulation import Simulation
-from txstore.client import lock_table
 from txstore.errors import LockLost
-from txstore.protocol import library_sql
+from txstore.protocol import library_sql, lock_table
 from txstore.protocol.requests import Reply, Request, Statement
 
 CONTENDERS, TTL_S = 3, 0.4

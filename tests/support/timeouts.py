@@ -17,7 +17,7 @@ _CONSTANTS = (
     ("txstore.client.transaction", "RESEND_TIMEOUT_S"),
     ("txstore.client.transaction", "ROLLBACK_TIMEOUT_S"),
     ("txstore.server.config.api_settings", "REDIS_TIMEOUT_S"),
-    ("txstore.server.pgwire.settings", "OUTCOME_MARGIN_MS"),
+    ("txstore.server.pgwire.links", "GIVE_UP_BEATS"),
     ("txstore.server.state.remote", "QUICK_TIMEOUT_S"),
     ("txstore.server.state.remote", "TIMEOUT_S"),
 )

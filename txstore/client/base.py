@@ -22,7 +22,6 @@ from txstore.client.environment import ClientEnvironment
 from txstore.client.exchange import Response
 from txstore.client.feeds import FeedMixin
 from txstore.client.loading import BulkMixin
-from txstore.client.lock_table import Fence, conditions_of
 from txstore.client.locks import LockMixin
 from txstore.client.pool import ConnectionPool, PoolLimits, UserChannel
 from txstore.client.rpc import RequestFactory, call_any_node, look_up_status
@@ -32,6 +31,7 @@ from txstore.client.transaction import AsyncTransaction, run_with_retries
 from txstore.errors import BadRequest, NotFound, ResultsLost, Unavailable
 from txstore.protocol import ids, messages, requests
 from txstore.protocol.credentials import load_credential
+from txstore.protocol.lock_table import Fence, conditions_of
 from txstore.protocol.placement import BalancerOrder, ChangeSettings, MoveReplica, PlacementView, SplitShard
 from txstore.protocol.roles import AccessSummary, RolesVersion
 from txstore.protocol.samples import Sample

@@ -16,12 +16,12 @@ from txstore.client.arguments import AsOf
 from txstore.client.base import BaseCluster
 from txstore.client.environment import ClientEnvironment
 from txstore.client.feeds import FeedReader
-from txstore.client.lock_table import Claim, Fence
-from txstore.client.locks import AsyncLock
 from txstore.client.statements import Params
 from txstore.client.threads import BlockingEnvironment, run
 from txstore.client.transaction import AsyncTransaction
 from txstore.protocol.feed import PAGE_CHANGES, Changes
+from txstore.protocol.leases import AsyncLock
+from txstore.protocol.lock_table import Claim, Fence
 from txstore.protocol.requests import PAGE_ROWS, OpenTxnInfo, Reply, Value
 
 P = ParamSpec("P")

@@ -14,7 +14,7 @@ from __future__ import annotations
 import ssl
 from collections import deque
 
-from txstore.client.environment import Address, ClientEnvironment, Deadline, Socket
+from txstore.client.environment import Address, ClientEnvironment, Socket
 from txstore.errors import AuthenticationFailed, Unavailable
 from txstore.protocol.credentials import Bundle
 from txstore.protocol.frames import (
@@ -25,6 +25,7 @@ from txstore.protocol.frames import (
     encode_frame,
 )
 from txstore.protocol.handshake import explain, peer_certificate, read_introduction
+from txstore.protocol.timing import Deadline
 from txstore.protocol.tls import RECORD_OVERHEAD_BYTES, TlsSession
 
 

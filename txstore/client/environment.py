@@ -14,6 +14,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
+from txstore.protocol.timing import Wakeup
+
 Address = tuple[str, int]
 
 
@@ -34,16 +36,6 @@ class Socket(Protocol):
 
     def abandon(self) -> None:
         """Drops the socket without notifying the peer, after a fork or after its event loop has ended."""
-
-
-class Wakeup(Protocol):
-    """Wakes one call that waits in a queue."""
-
-    async def wait(self, seconds: float) -> None:
-        """Waits for `set` or for the timeout."""
-
-    def set(self) -> None:
-        """Wakes the waiter. Any thread of the client may call it, at most once."""
 
 
 class ClientEnvironment(ABC):
@@ -75,37 +67,3 @@ class ClientEnvironment(ABC):
         """Returns whether the client has moved to another loop or process and must abandon its sockets. Raises
         RuntimeError if its old loop is still open."""
         return False
-
-
-class Deadline:
-    __slots__ = ("_at", "_env")
-
-    def __init__(self, env: ClientEnvironment, seconds: float) -> None:
-        self._env = env
-        self._at = env.now() + seconds
-
-    def left(self) -> float:
-        """Returns the remaining seconds, which are negative after the deadline."""
-        return self._at - self._env.now()
-
-    def minus(self, seconds: float) -> Deadline:
-        return Deadline(self._env, self.left() - seconds)
-
-
-class Backoff:
-    """Implements exponential backoff with jitter."""
-
-    FIRST_S, MAX_S = 0.005, 0.25
-
-    def __init__(self, env: ClientEnvironment) -> None:
-        self._env = env
-        self._delay = self.FIRST_S
-
-    async def pause(self, left: float) -> bool:
-        """Sleeps and returns True. Returns False at once if the pause would use up the seconds that are `left`."""
-        seconds = self._delay * (0.5 + self._env.random() / 2)
-        self._delay = min(self._delay * 2, self.MAX_S)
-        if seconds >= left:
-            return False
-        await self._env.sleep(seconds)
-        return True

@@ -23,12 +23,12 @@ from typing import Any, TypeVar
 from msgspec import to_builtins
 
 from txstore.client.connection import Connection, EndOfStream
-from txstore.client.environment import Deadline
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol import ids
 from txstore.protocol.codec import Codec
 from txstore.protocol.frames import MAX_CLIENT_BYTES, FrameError, encode_frame
 from txstore.protocol.messages import AttemptStarted, ErrorResponse, ExecuteRequest, FromClient, StatusRequest, ToClient
+from txstore.protocol.timing import Deadline
 
 PROBE_INTERVAL_S = 1.0
 # A node may be silent for PROBE_INTERVAL_S longer for this much of a request, while it writes it.

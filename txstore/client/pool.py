@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from txstore.client.balancer import ANY, Candidates, LoadBalancer
 from txstore.client.connection import Connection
 from txstore.client.discovery import NodeDirectory
-from txstore.client.environment import Address, ClientEnvironment, Deadline, Wakeup
+from txstore.client.environment import Address, ClientEnvironment
 from txstore.client.exchange import Exchange, GiveUpPolicy, NotSent, Response, ResponseLost
 from txstore.errors import BadRequest, StoreError, TooLarge, Unavailable
 from txstore.protocol import ids
@@ -44,6 +44,7 @@ from txstore.protocol.messages import (
     StatusResponse,
 )
 from txstore.protocol.requests import DEFAULT_DATABASE, Statement
+from txstore.protocol.timing import Deadline, Wakeup
 
 PROBE_AFTER_S = 0.5
 # A handshake takes milliseconds of CPU time. If hundreds shared that, as after a failover, none would finish in time.

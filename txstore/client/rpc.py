@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from txstore.client.environment import Backoff, Deadline
 from txstore.client.exchange import NotSent, Response, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
 from txstore.errors import OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol.messages import ErrorResponse, FromClient, TxnLookupRequest, TxnLookupResponse
 from txstore.protocol.requests import ABORTED, COMMITTED, TxnStatus
+from txstore.protocol.timing import Backoff, Deadline
 
 RESPONSE_MARGIN_S = 0.1
 REASONS_SHOWN = 3

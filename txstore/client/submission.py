@@ -20,21 +20,39 @@ that is certain for every attempt.
 
 from __future__ import annotations
 
+import secrets
+
 from msgspec.structs import replace
 
 from txstore.client.balancer import Candidates
-from txstore.client.environment import Backoff, Deadline
 from txstore.client.exchange import NotSent, ResponseLost
 from txstore.client.pool import NodeDown, UserChannel
 from txstore.client.rpc import RESPONSE_MARGIN_S, fence_attempt, milliseconds, summarize
-from txstore.errors import DID_NOT_HAPPEN, LOCK_TIMED_OUT, UNKNOWN, KeyReused, OutcomeUnknown, StoreError, Unavailable
+from txstore.errors import (
+    DID_NOT_HAPPEN,
+    LOCK_TIMED_OUT,
+    UNKNOWN,
+    KeyReused,
+    OutcomeUnknown,
+    StoreError,
+    TransactionAborted,
+    Unavailable,
+)
 from txstore.protocol.classifier import is_plain_select
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ExecuteResponse
-from txstore.protocol.requests import COMMITTED, IN_PAGES, RETRY_NOW, WRITES, Reply, Request, as_writes
+from txstore.protocol.requests import (
+    COMMITTED,
+    RandomSeed,
+    Reply,
+    Request,
+    Statement,
+)
+from txstore.protocol.timing import Backoff, Deadline
 
 RESERVE_S = 1.0
 RESERVE_SHARE = 0.2
 MIN_ATTEMPT_S = 0.25
+READ_ONLY_TRANSACTION = "25006"
 
 
 class Submission:
@@ -43,6 +61,8 @@ class Submission:
         self._in_order = in_order
         self._request = request
         self._read_only = _is_read_only(request)
+        if self._read_only and not request.read_only:
+            self._request = replace(request, statements=list(map(_seeded, request.statements)))
         seconds = request.timeout_ms / 1000
         reserve = fence_reserve(seconds)
         self._deadline = Deadline(channel.env, seconds)
@@ -62,27 +82,16 @@ class Submission:
                 return await self._attempt()
             except StoreError as error:
                 self._priority = self._priority or str(error.info.detail.get("age", ""))
-                if error.info.detail.get(RETRY_NOW) and self._priority:
+                if self._read_only and not self._request.read_only and error.info.sqlstate == READ_ONLY_TRANSACTION:
+                    self._read_only = None  # a function of the SELECT writes
                     continue
-                if error.info.detail.get(IN_PAGES) and not self._request.statements[0].in_pages:
-                    statements = [replace(each, in_pages=True) for each in self._request.statements]
-                    self._request = replace(self._request, statements=statements)
-                    continue
-                if error.info.detail.get(WRITES) and self._become_write(error):
+                is_aborted = isinstance(error, TransactionAborted) and may_retry(error, self._begin_by.left())
+                if is_aborted and self._attempts == 1 and self._priority:  # it has met nobody to wait for
                     continue
                 self._rotates |= isinstance(error, Unavailable)  # the gateway may be the cause
                 left = self._begin_by.left() - MIN_ATTEMPT_S
                 if not may_retry(error, left) or not await backoff.pause(left):
                     return await self._give_up(error)
-
-    def _become_write(self, error: StoreError) -> bool:
-        """Returns False if the caller has asked for a read. The SQL server sends its statements again itself."""
-        request, first = self._request, self._request.statements[0]
-        if request.read_only or first.writes or first.as_text:
-            return False
-        self._request = replace(request, statements=as_writes(request.statements, error.info))
-        self._read_only = request.read_only
-        return True
 
     async def _attempt(self) -> Reply:
         """Makes one attempt at the first node that accepts it."""
@@ -199,3 +208,9 @@ def _is_read_only(request: Request) -> bool | None:
     ):
         return True
     return request.read_only
+
+
+def _seeded(statement: Statement) -> Statement:
+    """If only the runs that write drew their random values anew, a function would write less often than it should."""
+    seed = secrets.token_hex(14)
+    return replace(statement, random_seed=RandomSeed(seed, seed))

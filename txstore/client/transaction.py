@@ -18,12 +18,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Generic, Self, TypeVar
 
 from txstore.client.balancer import Candidates
-from txstore.client.environment import Backoff, Deadline
 from txstore.client.exchange import NotSent, Response, ResponseLost
-from txstore.client.lock_table import Fence, conditions_of
 from txstore.client.pool import NodeDown, UserChannel
 from txstore.client.rpc import RESPONSE_MARGIN_S, RequestFactory, call_any_node, fence_attempt, milliseconds, summarize
 from txstore.client.statements import Params, Rows, StatementTuples, build_statements, statement
@@ -39,14 +37,13 @@ from txstore.errors import (
     Unavailable,
 )
 from txstore.protocol import ids
+from txstore.protocol.lock_table import Fence, conditions_of
 from txstore.protocol.messages import (
     COMMIT,
-    HEARTBEAT,
     ROLLBACK,
     ROLLBACK_TO,
     RUN,
     SAVEPOINT,
-    WAIT,
     BeginRequest,
     BeginResponse,
     ErrorResponse,
@@ -55,7 +52,8 @@ from txstore.protocol.messages import (
     TxnRequest,
     TxnResponse,
 )
-from txstore.protocol.requests import COMMITTED, NamedLockWait, OpenTxnInfo, Reply, Result, Statement
+from txstore.protocol.requests import COMMITTED, OpenTxnInfo, Reply, Result, Statement
+from txstore.protocol.timing import Backoff, Deadline
 
 RESEND_TIMEOUT_S = 2.0
 NOT_OPEN = "25P01"  # the node does not know the transaction, or no longer knows it
@@ -84,10 +82,8 @@ class TxnChannel:
         until: Deadline,
         statements: Sequence[Statement] = (),
         name: str = "",
-        **options: Any,
     ) -> Response:
-        """`options` are further fields of TxnRequest. Raises the node's error, or Unavailable if no node answered. A
-        cancelled call may still have run."""
+        """Raises the node's error, or Unavailable if no node answered. A cancelled call may still have run."""
         self.was_lost = False
         if self._in_flight and op != ROLLBACK:
             raise BadRequest("something else is under way in this transaction, or its answer was lost: roll it back")
@@ -96,7 +92,7 @@ class TxnChannel:
         seq = self._seq + 1 if self._is_numbered and op != ROLLBACK else 0
 
         def make_request(request_id: int, ms: int) -> TxnRequest:
-            return TxnRequest(request_id, self._id, op, seq, list(statements), name, ms, **options)
+            return TxnRequest(request_id, self._id, op, seq, list(statements), name, ms)
 
         self._in_flight = True
         is_repeatable = seq > 0 or op == ROLLBACK
@@ -114,13 +110,6 @@ class TxnChannel:
         if isinstance(reply, ErrorResponse):
             raise StoreError.of(reply.error)
         return reply
-
-    async def heartbeat(self) -> None:
-        def make_request(request_id: int, ms: int) -> TxnRequest:
-            return TxnRequest(request_id, self._id, HEARTBEAT, timeout_ms=ms)
-
-        until = Deadline(self._channel.env, RESEND_TIMEOUT_S)
-        await _RetryingRequest(self._channel, make_request, TxnResponse, until, True, False).run(self._gateway)
 
 
 class _RetryingRequest(Generic[Response]):
@@ -193,7 +182,7 @@ class _RetryingRequest(Generic[Response]):
 class AsyncTransaction:
     """Takes one call at a time. `left` returns the seconds that a call may take. `id` is "" before `begin`. `info` has
     the time limits, or is None if another program began the transaction. `reply` is the result of `commit`.
-    A caller may set `timeout`, which then replaces `left`. It commits only while the locks of `fence` are held."""
+    It commits only while the locks of `fence` are held."""
 
     def __init__(
         self, channel: UserChannel, left: Callable[[], float], priority: str = "", id: str = "", fence: Fence = ""
@@ -202,13 +191,10 @@ class AsyncTransaction:
         self.info: OpenTxnInfo | None = None
         self.reply: Reply | None = None
         self._channel = channel
-        self.timeout: float | None = None
-        self._default_left = left
+        self._left = left
         self._priority = priority
         self.retry_priority = ""  # the priority that a retry inherits, once this has begun
         self.fence = fence
-        self.commit_lock_timeout_ms = 0  # see TxnRequest
-        self.held_locks: list[str] = []  # see TxnRequest
         self._txn_channel = TxnChannel(channel, id, is_numbered=False) if id else None
         self._final_state = ""  # says how the transaction ended, for error messages; "" while it is open
         self._abort_error: StoreError | None = None
@@ -234,15 +220,12 @@ class AsyncTransaction:
 
     async def begin(self) -> OpenTxnInfo:
         """Opens the transaction on some node. Nothing is locked yet."""
-        return await self._begin(only_waits=False)
-
-    async def _begin(self, only_waits: bool) -> OpenTxnInfo:
         if self.id:
             raise BadRequest(f"the transaction {self.id} has already begun")
         seconds = self._deadline().left()
         response = await call_any_node(
             self._channel,
-            lambda request_id, ms: BeginRequest(request_id, self._priority, only_waits=only_waits),
+            lambda request_id, ms: BeginRequest(request_id, self._priority),
             BeginResponse,
             seconds,
         )
@@ -275,28 +258,12 @@ class AsyncTransaction:
         """Undoes the changes since the savepoint, but keeps the locks. An unknown name raises BadRequest (3B001)."""
         await self._run(ROLLBACK_TO, name=name)
 
-    async def report_wait(self, wait: NamedLockWait | None) -> bool:
-        """Tells the deadlock detector that the caller waits for a named lock, or no longer does. Returns whether it
-        must skip that lock's queue. Raises Conflict (40P01) if an earlier report has ended in a deadlock. If the
-        transaction has not begun, it begins as one that `only_waits` (see BeginRequest)."""
-        if not self.id:
-            await self._begin(only_waits=True)
-        return (await self._run(WAIT, wait=wait))[0].row_count > 0
-
-    async def heartbeat(self) -> None:
-        """Restarts the node's idle timeout. It may run beside another call, and leaves errors to the next one."""
-        with suppress(StoreError):
-            await self._require_open().heartbeat()
-
     async def commit(self) -> Reply:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
         txn_channel, deadline = self._require_open(), Deadline(self._channel.env, self._left())
         try:
             until = deadline.minus(fence_reserve(deadline.left()))
-            conditions, wait_ms = conditions_of(self.fence), self.commit_lock_timeout_ms
-            response = await txn_channel.call(
-                COMMIT, ExecuteResponse, until, conditions, lock_timeout_ms=wait_ms, held_locks=self.held_locks
-            )
+            response = await txn_channel.call(COMMIT, ExecuteResponse, until, conditions_of(self.fence))
             self.reply = response.reply
         except StoreError as error:
             is_in_doubt = txn_channel.was_lost or error.info.outcome == UNKNOWN or error.info.sqlstate == NOT_OPEN
@@ -336,14 +303,10 @@ class AsyncTransaction:
                     raise
         self._final_state = "is rolled back"
 
-    async def _run(
-        self, op: int, statements: Sequence[Statement] = (), name: str = "", wait: NamedLockWait | None = None
-    ) -> list[Result]:
+    async def _run(self, op: int, statements: Sequence[Statement] = (), name: str = "") -> list[Result]:
         txn_channel = self._require_open()
         try:
-            response = await txn_channel.call(
-                op, TxnResponse, self._deadline(), statements, name, held_locks=self.held_locks, wait=wait
-            )
+            response = await txn_channel.call(op, TxnResponse, self._deadline(), statements, name)
             return response.results
         except StoreError as error:
             if error.info.sqlstate == NOT_OPEN or (
@@ -363,9 +326,6 @@ class AsyncTransaction:
         if self._abort_error is not None and check_aborted:
             raise StoreError.of(self._abort_error.info)
         return self._txn_channel
-
-    def _left(self) -> float:
-        return self.timeout or self._default_left()
 
     def _deadline(self) -> Deadline:
         """Returns the time by which the nodes must answer."""

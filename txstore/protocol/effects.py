@@ -11,8 +11,7 @@
 | WROTE_ROWS      | ""                       | None: a SELECT has written     |
 | CHANGED_SCHEMA  | ""                       | None: code has run DDL         |
 
-Some effects outlast a failure, so an error has them in its detail EFFECTS. If it also has NEEDS_LOCK, the statement has
-stopped at an advisory lock, and has done nothing yet. Its session then takes that lock, and sends it again.
+Some effects outlast a failure, so an error has them in its detail EFFECTS.
 """
 
 from __future__ import annotations
@@ -24,10 +23,9 @@ NOTIFY, SET, SET_LOCAL, NEXTVAL, SETVAL = "notify", "set", "set local", "nextval
 LOCK, XACT_LOCK, UNLOCK = "lock", "xact lock", "unlock"
 DEFERS, WROTE_ROWS, CHANGED_SCHEMA = "defers", "wrote rows", "changed schema"
 SHARED, EXCLUSIVE = "shared", "exclusive"
-WAIT_FOR_LOCK, TRY_LOCK = "wait", "try"  # the kinds of the effect in NEEDS_LOCK
+WAIT_FOR_LOCK, TRY_LOCK = "wait", "try"  # a statement stops at an advisory lock that its session lacks
 
-EFFECTS, NEEDS_LOCK = "effects", "needs_lock"
-DRAWN = "drawn"  # this detail has the values that such a statement has taken from sequences, for its next run
+EFFECTS = "effects"
 LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has the id for `lastval`
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-# -- named locks, for txstore/client/lock_table.py
+# -- named locks, for txstore/protocol/lock_table.py
 
 OWN_LOCKS, FEED_LOCKS, MAP_LOCKS = "txstore.", "txstore.feed:", "txstore.map."  # the beginnings of names
 LOCK_CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (

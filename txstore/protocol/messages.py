@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from txstore.errors import ErrorInfo
-from txstore.protocol import requests
+from txstore.protocol import relay, requests
 from txstore.protocol.feed import Changes
 from txstore.protocol.placement import BalancerOrder, PlacementView
 from txstore.protocol.roles import ADMIN, AccessSummary, RolesVersion
@@ -67,13 +67,7 @@ class ErrorResponse(msgspec.Struct, array_like=True, tag=4):
     error: ErrorInfo
 
 
-class _BeginOptions(ClientMessage, array_like=True, kw_only=True):
-    """These fields follow `user`, which must keep its position."""
-
-    only_waits: bool = False  # it only reports waits for named locks, so the user's limit does not count it
-
-
-class BeginRequest(_BeginOptions, array_like=True, tag=9):
+class BeginRequest(ClientMessage, array_like=True, tag=9):
     """Opens an interactive transaction without locking anything. The answer is BeginResponse or ErrorResponse. See
     ExecuteRequest for `priority`."""
 
@@ -87,7 +81,7 @@ class BeginResponse(msgspec.Struct, array_like=True, tag=10):
     priority: str = ""  # for a retry, in case the transaction ends without an error that carries it
 
 
-RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT, HEARTBEAT = range(7)
+RUN, COMMIT, ROLLBACK, SAVEPOINT, ROLLBACK_TO, WAIT = range(6)
 
 
 class _TxnOptions(ClientMessage, array_like=True, kw_only=True):
@@ -107,7 +101,7 @@ class TxnRequest(_TxnOptions, array_like=True, tag=11):
     same answer.
 
     WAIT tells the deadlock detector of a `wait`, which lasts until the next call. Its result has a `row_count` of 1 if
-    the client must skip the lock's queue. HEARTBEAT only restarts the idle timeout, and may come at any time.
+    the client must skip the lock's queue.
     """
 
     request_id: int
@@ -423,6 +417,18 @@ class WorkloadResponse(msgspec.Struct, array_like=True, tag=144):
     workload: Workload
 
 
+class RelayRequest(ClientMessage, array_like=True, tag=300):
+    """Carries a batch from an SQL server (relay.py)."""
+
+    request_id: int
+    items: list[relay.ToNode]
+
+
+class RelayResponse(msgspec.Struct, array_like=True, tag=301):
+    items: list[relay.FromNode]
+    nodes: NodeList | None = None
+
+
 WorkloadRequest = ActivityRequest | StatisticsRequest | TableSizesRequest | CancelRequest
 """A node passes these on to all other nodes, and merges their answers (nodes/reports/workload.py)."""
 
@@ -431,7 +437,7 @@ FromClient = (
     | TablesRequest | ShardsRequest | TransferLeaderRequest | ChangeNodesRequest | AnnotateRequest | CommitsRequest
     | MetricsRequest | WorkloadRequest | TransactionSearchRequest | DatabasesRequest
     | DefinitionsRequest | ChangesRequest | PlacementRequest | BalancerOrderRequest
-    | VersionsRequest | AccessRequest | RolesRequest
+    | VersionsRequest | AccessRequest | RolesRequest | RelayRequest
 )  # fmt: skip
 ToClient = (
     AttemptStarted | ExecuteResponse | BeginResponse | TxnResponse | ErrorResponse | TxnLookupResponse | StatusResponse

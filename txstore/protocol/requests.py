@@ -15,7 +15,6 @@ from typing import Any
 
 import msgspec
 
-from txstore.errors import ErrorInfo
 from txstore.protocol import namespaces
 from txstore.protocol.effects import Effect
 from txstore.protocol.roles import ADMIN, NO_GRANTS, Privileges
@@ -27,12 +26,7 @@ VALUE_TYPES = frozenset((NoneType, bool, int, float, str, bytes, datetime))
 """A single value has one of these types. `Value` is Any, because a msgspec union cannot mix str, bytes and datetime."""
 
 MAX_DEPTH = 100  # of lists and dicts in a value
-IN_PAGES = "in_pages"  # this detail of an error asks the client to send its statements again with `in_pages`
-ASK_FOR_PAGES = "ask_for_pages"  # this one asks it to send a statement that `may_spool` again with a `page`
-RETRY_NOW = "retry_now"  # this one asks it to retry without a pause, with the priority that the error carries
-WRITES = "needs_write"  # this one says that a function of a SELECT writes or locks, which needs `Statement.writes`
-RANDOM_SEED = "random_seed"  # a statement that is sent again passes this one on, to get the same random values
-NOTICES = "notices"  # this one has the `Result.notices` before the error
+NOTICES = "notices"  # this detail of an error has the `Result.notices` before it
 MAX_TIMEOUT_MS = 24 * 86_400_000  # stands for no timeout, and still fits the 31 bits that poll(2) takes
 MAX_STALENESS_MS = 3_600_000
 PAGE_ROWS, MAX_PAGE_ROWS = 5_000, 50_000
@@ -122,13 +116,8 @@ class RandomSeed(msgspec.Struct, array_like=True, frozen=True, gc=False):
     for_numbers: str = ""
     for_secrets: str = ""
 
-    @classmethod
-    def of(cls, error: ErrorInfo) -> RandomSeed:
-        return cls(*error.detail.get(RANDOM_SEED, ()))
-
     @property
     def parts(self) -> list[str]:
-        """Returns it as the detail of an error."""
         return [self.for_numbers, self.for_secrets]
 
     def without_secrets(self) -> RandomSeed:
@@ -151,8 +140,8 @@ class Statement(msgspec.Struct, array_like=True):
 
     With `from_json`, bytes may be given as base64, and a large result comes back as JSON text. `is_internal` marks a
     statement that the calling program adds to a user's request: it may change reserved tables, and may differ between
-    repeats under one key. The client sets `in_pages` after a write has changed too many rows to run in one piece.
-    The gateway sets it for an INSERT with a long key, and for a SELECT that is too large for the shards.
+    repeats under one key. The gateway sets `in_pages` for an INSERT with a long key, and for a statement that is too
+    large for the shards.
 
     If it `is_restore`, its rows or definitions were stored before, and are not judged. That needs the cluster secret.
 
@@ -187,17 +176,10 @@ class Statement(msgspec.Struct, array_like=True):
     may_spool: bool = False  # a large result may have a `next`, even without a `page`
     isolation: Isolation = Isolation.SERIALIZABLE  # that of the first statement holds for its request or call
     lacks: tuple[str, ...] = ()  # a node sets this to the rights that the sender does not have
-    drawn: dict[int, tuple[int, bool, int]] | None = None  # see DRAWN in effects.py
+    drawn: dict[int, tuple[int, bool, int]] | None = None  # what an earlier run has taken from sequences
     writes: bool = False  # a SELECT with functions of users counts as a write
     fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
-    random_seed: RandomSeed = NO_SEED  # see RANDOM_SEED
-
-
-def as_writes(statements: list[Statement], error: ErrorInfo) -> list[Statement]:
-    """Returns what to send after an error with the detail WRITES."""
-    writes = [msgspec.structs.replace(statement, writes=True) for statement in statements]
-    writes[max(0, error.statement)].random_seed = RandomSeed.of(error)
-    return writes
+    random_seed: RandomSeed = NO_SEED  # a statement that runs again draws the same values
 
 
 class Request(msgspec.Struct, array_like=True):

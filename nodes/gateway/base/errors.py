@@ -33,7 +33,7 @@ from txstore.errors import (
     truncate_message,
 )
 from txstore.protocol import ids
-from txstore.protocol.requests import RETRY_NOW, Value
+from txstore.protocol.requests import Value
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 TableOf = Callable[[int], TableDef | None]
@@ -74,7 +74,7 @@ def error_of(refusal: Refused, table_of: TableOf, may_read: Callable[[TableDef],
         return TransactionAborted(f"the transaction was aborted: {reason}; it can be tried again", retryable=True)
     if cause == RETIRED:
         message = f"{refusal.shard} has split; it did not happen: try again, which takes the new route"
-        return TransactionAborted(message, sqlstate="40001", retryable=True, detail={RETRY_NOW: True})
+        return TransactionAborted(message, sqlstate="40001", retryable=True)
     if cause == BUSY:
         info = refusal.error or Unavailable("too many transactions are under way").info
         message = f"{refusal.shard} takes nothing new: {info.message}; it did not happen"

@@ -36,6 +36,11 @@ class Future(Generic[T]):
             if waiter is not None:
                 waiter.step()
 
+    def cancel(self, error: StoreError) -> None:
+        for stop in self.cancellers:
+            stop()
+        self.resolve(error)
+
     def __await__(self) -> Generator[Future[T], None, T]:
         if not self.is_done:
             yield self
@@ -77,9 +82,7 @@ class Task:
         self._cancelled = error
         awaited = self._awaited
         if awaited is not None and awaited.cancellers:
-            for stop in awaited.cancellers:
-                stop()
-            awaited.resolve(error)
+            awaited.cancel(error)
 
 
 class Deadlines:

@@ -14,6 +14,7 @@ from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepRes
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.private_catalog import PrivateCatalog
+from nodes.gateway.base.restarts import Reason, Restart, with_restarts
 from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
@@ -61,14 +62,6 @@ class _SavedState(NamedTuple):
     catalog: PrivateCatalog | None
     effects: list[Effect]
     triggers: DeferredEvents | None
-
-
-class _Restart(Exception):
-    """A step has given way in a deadlock, so its statement must release its locks and run again."""
-
-
-class SearchAbandoned(Exception):
-    """A statement must release its locks, and search for its rows in the next way (isolation.py)."""
 
 
 async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
@@ -141,6 +134,7 @@ class LockingAccess:
         self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
+        self._awaited_shard = ""  # where the running statement has given way
         self._is_in_statement = False
         self.snapshot: SnapshotAccess | None = None  # in which the running statement searches (isolation.py)
         self.repeatable_ts = 0  # the snapshot of the running call, under REPEATABLE READ
@@ -188,19 +182,25 @@ class LockingAccess:
         """Runs `work`, and again whenever it must release its locks to break a deadlock. So it must undo its steps when
         it fails, and keep nothing that it has read."""
         self._is_in_statement = True
-        awaited: FragmentsByShard = {}
+        self._awaited_shard = ""
         try:
-            while True:
-                self.session.begin_statement()
-                self.statement_locks.clear()
-                with suppress(_Restart):
-                    if awaited:
-                        await self._step(awaited, deadline, AWAIT)
-                    return await work()
-                awaited = {self.session.blocked_at: [NO_OP]}
-                await self.release_statement(deadline)
+            return await with_restarts(partial(self._run_statement, work, deadline), partial(self._give_way, deadline))
         finally:
             self._is_in_statement = False
+
+    async def _run_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
+        self.session.begin_statement()
+        self.statement_locks.clear()
+        if self._awaited_shard:
+            await self._step({self._awaited_shard: [NO_OP]}, deadline, AWAIT)
+        return await work()
+
+    async def _give_way(self, deadline: int, reason: Reason, failure: Exception) -> bool:
+        if reason is not Reason.GAVE_WAY:
+            return False
+        self._awaited_shard = self.session.blocked_at
+        await self.release_statement(deadline)
+        return True
 
     async def release_statement(self, deadline: int) -> None:
         """Releases the locks of the running statement, whose steps must be undone."""
@@ -232,9 +232,9 @@ class LockingAccess:
             self._count_written(parts, rows)
             return rows
         if refusal.error == RESTART:
-            raise _Restart
+            raise Restart(Reason.GAVE_WAY)
         if refusal.error == WOULD_WAIT and self.session.probes:
-            raise SearchAbandoned
+            raise Restart(Reason.SEARCH_ABANDONED)
         if refusal.version < 0 and refusal.error is not None:
             raise StoreError.of(refusal.error)
         raise StalePlan(refusal.version)
@@ -275,7 +275,7 @@ class LockingAccess:
         self.savepoint(name)
         try:
             yield
-        except (StalePlan, StoreError, _Restart, SearchAbandoned):
+        except (StalePlan, StoreError, Restart):
             self.rollback_to(name)
             raise
         finally:

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from nodes.core.limits import is_overflow
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.execution.access import NO_OP, LockingAccess, SearchAbandoned
+from nodes.gateway.base.restarts import Reason, Restart
+from nodes.gateway.execution.access import NO_OP, LockingAccess
 from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.gathering import MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
 from nodes.gateway.execution.shard_reads import Fetched
@@ -28,11 +29,12 @@ from nodes.postgres.replay import Replayed
 from nodes.postgres.spilled import EvaluateSpilled
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
+from nodes.sql.interruptions import SelectWrites
 from nodes.sql.plan import BLOCK, TriggerEvent
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, RowLocks
-from txstore.errors import BadRequest, LockNotAvailable, TooLarge
+from txstore.errors import LockNotAvailable, TooLarge
 from txstore.protocol.effects import DEFERS, NEXTVAL, NOTIFY, SETVAL, WROTE_ROWS, Effect
-from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES, RANDOM_SEED, WRITES
+from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
 from txstore.protocol.roles import ADMIN
 
 FIRST_TIMEOUT_MS = 1_000
@@ -83,7 +85,9 @@ class CodeExecutor(SpillingExecutor):
                     return await self._finish(run)
         except LockNotAvailable:
             if self._may_catch_lock_errors and self._reads.searches is not None:
-                raise SearchAbandoned from None  # only a scan that locks can pass the error to its own statement
+                raise Restart(
+                    Reason.SEARCH_ABANDONED
+                ) from None  # only a scan that locks can pass the error to its own statement
             raise
         finally:
             self._limit_lock_waits(0)
@@ -173,10 +177,7 @@ class CodeExecutor(SpillingExecutor):
 
     def _require_writing(self, writes: bool) -> None:
         if writes and self._bound.reads_only and not self._bound.is_explained:
-            message = "cannot write or lock rows in a read-only transaction"
-            raise BadRequest(
-                message, sqlstate="25006", detail={WRITES: True, RANDOM_SEED: self._gathered.random_seed.parts}
-            )
+            raise SelectWrites(self._gathered.random_seed)
 
     def _end_peeking(self) -> bool:
         """Returns whether SKIP LOCKED needs another run: with all free rows, or with only those that it has locked."""

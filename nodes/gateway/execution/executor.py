@@ -14,12 +14,12 @@ from nodes.core.limits import MAX_BYTES
 from nodes.core.txn.gateway.session import DONE
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan, table_changed
+from nodes.gateway.base.restarts import Reason, Restart, as_writes, in_pages, with_restarts
 from nodes.gateway.dispatch.reads import LATEST, MULTI_ROUND
 from nodes.gateway.execution import explain, isolation
 from nodes.gateway.execution.access import (
     LockingAccess,
     PreparingAccess,
-    SearchAbandoned,
     ShardAccess,
     SnapshotAccess,
     TxnSnapshotAccess,
@@ -39,11 +39,12 @@ from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.postgres.replay import Replayed
+from nodes.sql.interruptions import SelectWrites, missing_lock
 from nodes.sql.plan import CALL, RESTORE, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large
-from txstore.errors import BadRequest, Conflict, LockLost, NotSupported, StoreError, TooLarge
-from txstore.protocol.effects import NEEDS_LOCK, Effect
-from txstore.protocol.requests import WRITES, Isolation, RandomSeed, Result, Results, Statement, as_writes
+from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarge
+from txstore.protocol.effects import Effect
+from txstore.protocol.requests import Isolation, RandomSeed, Result, Results, Statement
 
 _split = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
@@ -53,6 +54,22 @@ MAX_FIRED_NOTICES = 1_000
 
 T = TypeVar("T")
 Replay = Callable[[Statement, list[Replayed], int, int], Awaitable[list[Effect]]]  # see replay.py
+
+
+class _LockingRun:
+    """Holds what changes between the runs of statements under locks. `bounds` is empty until they are planned."""
+
+    def __init__(self, access: LockingAccess, statements: list[Statement], bounds: list[BoundStatement] | None) -> None:
+        self.access = access
+        self.statements = statements
+        self.bounds = bounds or []
+        self.search = Search.UNDER_LOCKS
+        self.abandoned: list[Search] = []
+
+    def may_use_pages(self, failure: Exception) -> bool:
+        if not isinstance(failure, StoreError):
+            return True
+        return needs_pages(failure, self.statements, self.bounds) and self.access.session.state != DONE
 
 
 class Executor:
@@ -175,8 +192,11 @@ class Executor:
     async def _fire_all_triggers(self, access: LockingAccess) -> Result:
         fire = partial(self._fire_triggers, access, True)
         if self._running is not None and self._running.isolation is not Isolation.SERIALIZABLE:
-            with suppress(SearchAbandoned):
+            try:
                 return await self._in_snapshot(access, fire, has_several_queries=True)
+            except Restart as restart:
+                if restart.reason is not Reason.SEARCH_ABANDONED:
+                    raise
             await access.release_statement(self._deadline)
         return await access.with_verified_errors(fire(), self._deadline)
 
@@ -216,7 +236,7 @@ class Executor:
                 effects = await replay(statements[0], self._recorded, now_us, self._deadline)
                 return [extended(results[0], [], effects if statements[0].session else [])]
             return results
-        if NEEDS_LOCK in failure.info.detail:  # the holder of that lock may need the same rows
+        if missing_lock(failure.info) is not None:  # the holder of that lock may need the same rows
             await access.release_statement(self._deadline)
         raise failure
 
@@ -228,41 +248,47 @@ class Executor:
         on_planned: Callable[[list[BoundStatement]], None],
         bounds: list[BoundStatement] | None,
     ) -> Results:
-        planner = self._gateway.statements
-        abandoned: list[Search] = []
-        while True:
-            bounds = bounds or await planner.plan(statements, now_us, self._user, self._deadline, 0, access.catalog)
-            on_planned(bounds)
-            self._recorded = []
-            search = isolation.choose_search(statements[0].isolation, bounds, abandoned)
-            version = -1
-            try:
-                if search is Search.UNDER_LOCKS:
-                    return await self._under_locks(access, bounds)
-                if all(map(isolation.is_plain_query, bounds)):
-                    return await self._query(access, bounds)
-                if search is Search.BY_KEY:
-                    return await self._by_key(access, bounds[0])
-                if statements[0].in_pages or not any(map(_lacks_gathered_plan, bounds)):
-                    return await self._search_snapshot(access, bounds)
-                statements = in_pages(statements)
-            except SearchAbandoned:
-                abandoned.append(search)
-            except StalePlan as stale:
-                version = stale.version
-            except TooLarge as error:
-                if not needs_pages(error, statements, bounds) or access.session.state == DONE:
-                    raise
-                statements = in_pages(statements)
-            except BadRequest as error:
-                if WRITES not in error.info.detail:
-                    raise
-                statements = as_writes(statements, error.info)
-            if search in abandoned:
-                await access.release_statement(self._deadline)
-            if version >= 0:
-                await planner.catch_up(version, self._deadline)
-            bounds = None
+        run = _LockingRun(access, statements, bounds)
+        return await with_restarts(
+            partial(self._run_once, run, now_us, on_planned), partial(self._prepare_restart, run)
+        )
+
+    async def _run_once(
+        self, run: _LockingRun, now_us: int, on_planned: Callable[[list[BoundStatement]], None]
+    ) -> Results:
+        access = run.access
+        if not run.bounds:
+            planner = self._gateway.statements
+            run.bounds = await planner.plan(run.statements, now_us, self._user, self._deadline, 0, access.catalog)
+        bounds = run.bounds
+        on_planned(bounds)
+        self._recorded = []
+        run.search = isolation.choose_search(run.statements[0].isolation, bounds, run.abandoned)
+        if run.search is Search.UNDER_LOCKS:
+            return await self._under_locks(access, bounds)
+        if all(map(isolation.is_plain_query, bounds)):
+            return await self._query(access, bounds)
+        if run.search is Search.BY_KEY:
+            return await self._by_key(access, bounds[0])
+        if not run.statements[0].in_pages and any(map(_lacks_gathered_plan, bounds)):
+            raise Restart(Reason.TOO_LARGE)
+        return await self._search_snapshot(access, bounds)
+
+    async def _prepare_restart(self, run: _LockingRun, reason: Reason, failure: Exception) -> bool:
+        if isinstance(failure, StalePlan):
+            if failure.version >= 0:
+                await self._gateway.statements.catch_up(failure.version, self._deadline)
+        elif isinstance(failure, SelectWrites):
+            run.statements = as_writes(run.statements, failure)
+        elif reason is Reason.SEARCH_ABANDONED:
+            run.abandoned.append(run.search)
+            await run.access.release_statement(self._deadline)
+        elif reason is Reason.TOO_LARGE and run.may_use_pages(failure):
+            run.statements = in_pages(run.statements)
+        else:
+            return False
+        run.bounds = []
+        return True
 
     async def _under_locks(self, access: LockingAccess, bounds: list[BoundStatement]) -> Results:
         if all(bound.is_direct for bound in bounds):  # a single step that fails undoes itself
@@ -277,10 +303,10 @@ class Executor:
             with access.atomic(_KEYS_SAVEPOINT) if key_count > 1 else nullcontext():
                 results = await self._under_locks(access, [bound])
                 if 0 < bound.row_count < key_count:
-                    raise SearchAbandoned
+                    raise Restart(Reason.SEARCH_ABANDONED)
         except Conflict as error:
             if is_concurrent_update(error.info):  # the snapshot may lack that row, or have one that does not match
-                raise SearchAbandoned from None
+                raise Restart(Reason.SEARCH_ABANDONED) from None
             raise
         finally:
             access.session.probes = False
@@ -382,7 +408,3 @@ def needs_pages(error: StoreError, statements: list[Statement], bounds: list[Bou
     has_search = any(bound.kind in ("select", "update", "delete") and bound.fragments for bound in bounds)
     is_too_large = error.info.sqlstate in (TooLarge.sqlstate, OUT_OF_MEMORY)
     return is_too_large and has_search and not all(each.in_pages for each in statements)
-
-
-def in_pages(statements: list[Statement]) -> list[Statement]:
-    return [msgspec.structs.replace(each, in_pages=True) for each in statements]

@@ -30,7 +30,8 @@ from nodes.core.limits import is_overflow
 from nodes.core.txn.messages import concurrent_update
 from nodes.gateway.base.cursors import seal, unseal
 from nodes.gateway.base.errors import StalePlan
-from nodes.gateway.execution.access import LockingAccess, SearchAbandoned, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.base.restarts import Reason, Restart
+from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.gateway.execution.effects import earlier_effects, record_effects
 from nodes.gateway.execution.inline import InlineExecutor
 from nodes.gateway.execution.sequences import SequenceRanges
@@ -54,12 +55,13 @@ from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_curso
 from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
+from nodes.sql.interruptions import missing_lock
 from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
-from txstore.protocol.effects import DRAWN, EFFECTS, NEEDS_LOCK, Effect, compacted
+from txstore.protocol.effects import EFFECTS, Effect, compacted
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RANDOM_SEED, RandomSeed, Result
+from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RandomSeed, Result
 
 MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard
@@ -377,10 +379,10 @@ class GatherExecutor:
         """Locks the rows of a snapshot that PostgreSQL has locked. Neither an error nor ON CONFLICT DO NOTHING tells
         which row has caused it, and that row may just be being deleted. So they lock all that they could write."""
         plan = self._plan
-        if self._reads.searches is None or (found.error is not None and NEEDS_LOCK in found.error.detail):
+        if self._reads.searches is None or missing_lock(found.error) is not None:
             return
         if plan.sets_sequences and (plan.written or self._row_marks) and self._searched_tables():
-            raise SearchAbandoned  # a run in a new snapshot would repeat the setval
+            raise Restart(Reason.SEARCH_ABANDONED)  # a run in a new snapshot would repeat the setval
         chosen = {at: [found.touched[at]] if at in found.touched else list(rows[at]) for at in self._row_marks}
         if found.error is not None or plan.resolves_conflicts:
             searched = self._searched_tables()
@@ -419,10 +421,10 @@ class GatherExecutor:
         self._bound.effects = self._page_effects + found.effects
         if found.error is not None and self._gathered.session and not self._bound.is_explained:
             found.error.detail[EFFECTS] = earlier_effects(self._reads.access) + self._page_effects + found.effects
-        if found.error is not None and NEEDS_LOCK in found.error.detail:
-            found.error.detail[DRAWN] = ranges.blocks()
+        if (missing := missing_lock(found.error)) is not None:
+            missing.drawn = ranges.blocks()
             # The key of the lock could tell the next run what this one has drawn.
-            found.error.detail[RANDOM_SEED] = self._gathered.random_seed.without_secrets().parts
+            missing.seed = self._gathered.random_seed.without_secrets()
         else:
             await ranges.store_setval(found.seq_states)
         if found.error is not None:
@@ -541,7 +543,7 @@ class SpillingExecutor(GatherExecutor):
     def _require_range_locks(self) -> None:
         """Call it if rows in temporary files need locks. They are too many to lock them one by one."""
         if self._reads.searches is not None:
-            raise SearchAbandoned
+            raise Restart(Reason.SEARCH_ABANDONED)
 
     async def _read_scans(self, found: dict[int, Fetched]) -> None:
         """Adds the rows of the small scans, which restrict later ones."""

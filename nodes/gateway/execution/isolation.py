@@ -12,14 +12,15 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
+from functools import partial
 from typing import TypeVar
 
-from nodes.core.txn.messages import is_concurrent_update
+from nodes.gateway.base.restarts import Reason, Restart, with_restarts
 from nodes.gateway.dispatch.reads import ReadRouter
-from nodes.gateway.execution.access import LockingAccess, SearchAbandoned, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
 from nodes.sql.plan import BoundStatement, InlineUpdate
 from nodes.sql.schema import SKIP_LOCKED, Fragment
-from txstore.errors import BadRequest, Conflict, ConstraintViolation, StoreError
+from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
 
 MAX_SNAPSHOTS = 16  # after this many outdated ones a statement locks its ranges, so that it cannot starve
@@ -87,6 +88,7 @@ class SnapshotSearch:
         self._access = access
         self._user = user
         self._deadline = deadline
+        self._outdated_snapshots = 0
 
     def begin(self) -> SnapshotAccess:
         """Returns the snapshot of the statement. Under READ COMMITTED, its first read chooses the timestamp."""
@@ -97,21 +99,27 @@ class SnapshotSearch:
         return snapshot
 
     async def run(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
-        """Raises SearchAbandoned, or what `work` raises. It then leaves no writes behind."""
+        """Raises Restart, or what `work` raises. It then leaves no writes behind."""
+        return await with_restarts(partial(self._search, work, has_several_queries), self._may_take_snapshot)
+
+    async def _search(self, work: Callable[[TxnSnapshotAccess], Awaitable[T]], has_several_queries: bool) -> T:
         access = self._access
-        for _ in range(MAX_SNAPSHOTS):
-            searches = TxnSnapshotAccess(self.begin(), access)
-            try:
-                with access.atomic(_SAVEPOINT):
-                    if has_several_queries and not access.repeatable_ts:
-                        return await self._refreshed(work(searches), searches)
-                    return await work(searches)
-            except Conflict as error:
-                if access.repeatable_ts or not is_concurrent_update(error.info):
-                    raise
-            finally:
-                access.snapshot = None
-        raise SearchAbandoned
+        searches = TxnSnapshotAccess(self.begin(), access)
+        try:
+            with access.atomic(_SAVEPOINT):
+                if has_several_queries and not access.repeatable_ts:
+                    return await self._refreshed(work(searches), searches)
+                return await work(searches)
+        finally:
+            access.snapshot = None
+
+    async def _may_take_snapshot(self, reason: Reason, failure: Exception) -> bool:
+        if reason is not Reason.ROW_CHANGED or self._access.repeatable_ts:
+            return False
+        self._outdated_snapshots += 1
+        if self._outdated_snapshots == MAX_SNAPSHOTS:
+            raise Restart(Reason.SEARCH_ABANDONED)
+        return True
 
     async def _refreshed(self, work: Awaitable[T], searches: TxnSnapshotAccess) -> T:
         """In PostgreSQL, each query of a function has a new snapshot. So code may lock a row, and then expect to see

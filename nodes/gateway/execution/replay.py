@@ -13,14 +13,15 @@ from msgspec.structs import replace
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.postgres.replay import Replayed
+from nodes.sql.interruptions import MISSING_LOCK
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported
 from txstore.protocol.classifier import DDL
-from txstore.protocol.effects import CHANGED_SCHEMA, DEFERS, NEEDS_LOCK, NEXTVAL, NOTIFY, SETVAL, Effect
+from txstore.protocol.effects import CHANGED_SCHEMA, DEFERS, NEXTVAL, NOTIFY, SETVAL, Effect
 from txstore.protocol.requests import NO_SEED, Isolation, Statement
 
 MAX_GRANTS = 100  # in one change
-_OF_OWN_TEXT = ("position", NEEDS_LOCK)  # these details of an error would be wrong for the client's
+_OF_OWN_TEXT = ("position", MISSING_LOCK)  # these details of an error would be wrong for the client's
 
 
 async def replay(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import deque
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
@@ -30,6 +31,7 @@ class Services(ABC):
     sequences: SequenceAllocator
     spool: Spool
     footprints: dict[bytes, Footprint]  # see code.py
+    large_writes: deque[bytes]  # the priorities of single attempts whose retries must run in pages
     table_cache: TableCache
     snapshots: SnapshotRegistry
     statements: StatementProcessor

@@ -177,7 +177,7 @@ class StatementProcessor:
                 raise
             except Exception as error:  # a statement that triggers a bug must not crash the node
                 raise internal_error(error) from error
-        return await self._in_worker(work, user, deadline)
+        return await self.in_worker(work, user, deadline)
 
     @property
     def shards(self) -> ShardMap:
@@ -213,7 +213,7 @@ class StatementProcessor:
             if not any(each.merge.sql for each in bounds) and sum(map(_bytes_of, rows.values())) > 2 * MAX_BYTES:
                 raise results_too_large()  # this saves the event loop from copying them for a worker
             encoded = {shard: each if isinstance(each, Raw) else Raw(_encode(each)) for shard, each in rows.items()}
-            results, counts = await self._in_worker(MergeRows(bounds, encoded), user, deadline)
+            results, counts = await self.in_worker(MergeRows(bounds, encoded), user, deadline)
         else:
             counts = [result.row_count for result in results]
         for number, bound in enumerate(bounds):
@@ -226,7 +226,7 @@ class StatementProcessor:
         self._rpc.refresh_catalog(deadline, refreshed.resolve)
         return refreshed
 
-    def _in_worker(self, work: Work, user: int, deadline: int) -> Future[Any]:
+    def in_worker(self, work: Work, user: int, deadline: int) -> Future[Any]:
         done: Future[Any] = Future()
         done.cancellers.append(self._host.work(work, user, deadline, done.resolve))
         return done
@@ -246,7 +246,7 @@ class StatementProcessor:
             work.layer = private.layer
         if not catalog_ts and _characters(statements) <= MAX_CHARACTERS:
             work.templates = [at for at, each in enumerate(statements) if plans.wants_template(each, catalog)]
-        found: PreparedRequest = await self._in_worker(work, user, deadline)
+        found: PreparedRequest = await self.in_worker(work, user, deadline)
         found.unpack()
         for number, plan in found.plans.items():
             plans.put(key_of(statements[number]), Binder(_decode_plan(plan)), len(plan))

@@ -77,7 +77,7 @@ def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> 
 
 def test_waiters_get_the_lock_in_order_and_shared_ones_together(cluster: Cluster, monkeypatch) -> None:
     for name in ("WAITER_TTL_S", "WITHDRAW_TIMEOUT_S"):  # a slow waiter would lose its place
-        monkeypatch.setattr(f"txstore.client.locks.{name}", TIMEOUT_S)
+        monkeypatch.setattr(f"txstore.protocol.leases.{name}", TIMEOUT_S)
     order, barrier = [], threading.Barrier(2, timeout=TIMEOUT_S)
 
     def hold(name: str, is_shared: bool) -> None:

@@ -20,8 +20,7 @@ from txstore.client import Cluster
 from txstore.errors import AuthenticationFailed, Forbidden, LockLost, StoreError
 from txstore.protocol import library_sql
 from txstore.protocol.applications import DEFAULT_RIGHTS, RIGHTS, sql_user_right, user_of
-from txstore.protocol.credentials import APPLICATION, Certificate
-from txstore.protocol.messages import BeginRequest
+from txstore.protocol.credentials import APPLICATION
 from txstore.protocol.requests import Request, Statement
 from txstore.server import store
 from txstore.server.config.authority import Subject
@@ -112,11 +111,6 @@ def test_the_default_rights_do_not_cover(shop: Cluster, attempt: str) -> None:
     with pytest.raises(StoreError) as refused:
         REFUSED[attempt](shop)
     assert refused.value.info.sqlstate == "42501"
-
-
-def test_every_transaction_counts_against_the_limit() -> None:
-    rights.restrict(message := BeginRequest(1, only_waits=True), Certificate(APPLICATION, user=user_of("shop")))
-    assert not message.only_waits
 
 
 def test_other_rights_allow_more_or_less(local_cluster: LocalCluster, shop: Cluster) -> None:

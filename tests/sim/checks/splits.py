@@ -13,7 +13,6 @@ from tests.sim.env.cluster import SimCluster
 from tests.sim.env.timeline import MS
 from tests.sim.workloads.operations import Operation
 from txstore.errors import StoreError
-from txstore.protocol.requests import RETRY_NOW
 
 
 def check_first_state(model: ReferenceModel, group: Group) -> None:
@@ -30,7 +29,7 @@ def check_routes(operations: list[Operation]) -> None:
         response = operation.response
         if isinstance(response, StoreError) and "has split" in str(response) and not operation.opened_at:
             is_late = operation.responded_at - operation.begun_at >= operation.timeout_ms * MS * MIN_TIMEOUT_SHARE
-            is_repeated = operation.no_retry and RETRY_NOW in response.info.detail
+            is_repeated = operation.no_retry and response.info.retryable
             require(is_late or is_repeated, SPLITS, f"operation {operation.number} got {response!r}")
 
 

@@ -115,6 +115,10 @@ class SimProcess:
             self.node.cluster.end(self, f"{error!r}")
 
     def later(self, delay: int, callback: Callable[[], None]) -> None:
+        """Stands for work that takes time. In lockstep it takes none."""
+        self.set_timer(delay, callback)
+
+    def set_timer(self, delay: int, callback: Callable[[], None]) -> None:
         self.node.cluster.timeline.at(delay, lambda: self.execute(callback))
 
     def tick(self) -> None:

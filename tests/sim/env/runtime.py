@@ -71,6 +71,11 @@ class SimEnvironment:
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._process.later(self._delay_rng.randint(0, 100), callback)
 
+    def call_later(self, delay_ms: int, callback: Callable[[], None]) -> Callable[[], None]:
+        cancelled: list[bool] = []
+        self._process.set_timer(delay_ms * MS, lambda: None if cancelled else callback())
+        return lambda: cancelled.append(True)
+
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         def run() -> None:
             try:

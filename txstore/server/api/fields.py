@@ -10,9 +10,9 @@ from urllib.parse import urlencode
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from txstore.client.lock_table import LEASE_PATTERN
 from txstore.protocol import ids
 from txstore.protocol.json_values import time_to_json
+from txstore.protocol.lock_table import LEASE_PATTERN
 from txstore.protocol.requests import DEFAULT_DATABASE
 
 MIN_BIGINT, MAX_BIGINT = -(2**63), 2**63 - 1

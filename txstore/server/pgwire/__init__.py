@@ -1,13 +1,12 @@
-"""Serves PostgreSQL's wire protocol, as a client of the nodes (docs/architecture/15-postgresql-protocol.md).
+"""Takes connections of PostgreSQL's protocol, and relays each to its session in a node
+(docs/architecture/15-postgresql-protocol.md).
 
-Each layer imports only those below it.
-
-| layer | what it does |
+| module | what it does |
 |---|---|
-| `server.py` | accepts connections |
-| `handler.py` | answers the messages of the simple and the extended protocol |
-| `statements/` | runs utility statements, such as SET, FETCH and COPY |
-| `session.py` | holds a connection's settings, portals and notifications |
-| `store/` | runs all other statements on the nodes, and keeps the transaction block and advisory locks |
-| `wire/` | frames messages, authenticates clients, and converts values |
+| `server.py` | accepts connections, and answers the calls of their sessions |
+| `startup.py`, `channel.py` | negotiate TLS, and authenticate clients |
+| `links.py` | keeps a link to each node, and chooses one for a new session |
+| `relay.py` | passes on the bytes of one client |
+| `users.py`, `roles.py` | read and change Django's users |
+| `activity.py`, `admin_client.py` | list, cancel and end connections |
 """

@@ -9,10 +9,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from rest_framework.request import Request
 
-from txstore.client.lock_table import MAX_NAME_BYTES
-from txstore.client.locks import MAX_TTL_S, MIN_TTL_S
 from txstore.errors import NotFound, TooManyRequests
 from txstore.protocol.json_values import time_to_json
+from txstore.protocol.leases import MAX_TTL_S, MIN_TTL_S
+from txstore.protocol.lock_table import MAX_NAME_BYTES
 from txstore.server import store
 from txstore.server.api import examples, fields
 from txstore.server.api.base import StoreView, endpoint

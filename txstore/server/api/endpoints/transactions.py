@@ -12,10 +12,10 @@ from rest_framework.exceptions import PermissionDenied
 from rest_framework.request import Request
 
 from txstore.client import Cluster
-from txstore.client.lock_table import conditions_of
 from txstore.errors import BadRequest, Forbidden
 from txstore.protocol import requests
 from txstore.protocol.json_values import result_to_json, time_to_json
+from txstore.protocol.lock_table import conditions_of
 from txstore.protocol.requests import ACTIVE, COMMITTED
 from txstore.protocol.workload import TxnSearch
 from txstore.server import store

@@ -1,0 +1,98 @@
+"""Runs a statement again. This is the only loop that does so, and `Reason` lists why (docs/architecture/8-sql.md).
+
+Whoever owns what must change passes a `prepare`: the session its advisory locks, a request its plan and its attempt, a
+transaction its locks and its snapshot. A failure for which that declines goes on to the next owner, or to the client.
+
+*Invariant*: a run that fails for one of these reasons has left no writes behind, and has sent no rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from enum import Enum, auto
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from nodes.core.txn.messages import is_concurrent_update
+from nodes.gateway.base.errors import StalePlan
+from nodes.sql.interruptions import SelectWrites, missing_lock
+from txstore.errors import DID_NOT_HAPPEN, SnapshotTooOld, StoreError, TooLarge, TooManyRequests
+from txstore.protocol.requests import Statement
+
+T = TypeVar("T")
+
+
+class Reason(Enum):
+    STALE_PLAN = auto()  # a table has changed, or a shard has split: plan again
+    TOO_LARGE = auto()  # the shards cannot run it in one piece: let PostgreSQL run it in pages
+    WRITES = auto()  # a function of a SELECT writes: run it as a write
+    NEEDS_STEPS = auto()  # one round was not enough: run it in steps
+    LOST_CONFLICT = auto()  # its attempt was aborted: make another with the same priority
+    GAVE_WAY = auto()  # it was part of a deadlock: release its locks, and wait for the other
+    SEARCH_ABANDONED = auto()  # release its locks, and search in the next way (isolation.py)
+    ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
+    SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot
+    MISSING_LOCK = auto()  # take the advisory lock first
+    TRANSIENT_ERROR = auto()  # such as a shard without a leader: pause
+
+
+class Restart(Exception):
+    """Ends a run for a reason that is no error."""
+
+    def __init__(self, reason: Reason) -> None:
+        self.reason = reason
+
+
+Prepare = Callable[[Reason, Exception], Awaitable[bool]]
+
+
+async def with_restarts(run: Callable[[], Awaitable[T]], prepare: Prepare) -> T:
+    """Returns the result of the first run that has one. `prepare` returns whether it has made the next run ready."""
+    while True:
+        try:
+            return await run()
+        except (Restart, StalePlan, StoreError) as raised:
+            failure: Exception = raised
+        reason = reason_of(failure)
+        if reason is None or not await prepare(reason, failure):
+            raise failure
+
+
+def reason_of(failure: Exception) -> Reason | None:
+    if isinstance(failure, Restart):
+        return failure.reason
+    if isinstance(failure, StalePlan):
+        return Reason.STALE_PLAN
+    return _reason_of_error(failure) if isinstance(failure, StoreError) else None
+
+
+def _reason_of_error(error: StoreError) -> Reason | None:
+    if error.info.outcome != DID_NOT_HAPPEN:
+        return None
+    if type(error) in _REASONS:
+        return _REASONS[type(error)]
+    if is_concurrent_update(error.info):
+        return Reason.ROW_CHANGED
+    if missing_lock(error.info) is not None:
+        return Reason.MISSING_LOCK
+    return Reason.TRANSIENT_ERROR if error.info.retryable or error.info.sqlstate in _RETRYABLE else None
+
+
+_RETRYABLE = ("40001", "40P01", "57P03")  # within a transaction, these are not `retryable` by themselves
+_REASONS: dict[type, Reason | None] = {
+    TooLarge: Reason.TOO_LARGE,
+    SelectWrites: Reason.WRITES,
+    SnapshotTooOld: Reason.SNAPSHOT_TOO_OLD,
+    TooManyRequests: None,  # other work of the user must end first
+}
+
+
+def in_pages(statements: list[Statement]) -> list[Statement]:
+    return [replace(statement, in_pages=True) for statement in statements]
+
+
+def as_writes(statements: list[Statement], error: SelectWrites) -> list[Statement]:
+    writes = [replace(statement, writes=True) for statement in statements]
+    writes[max(0, error.info.statement)].random_seed = error.seed
+    return writes

@@ -1,0 +1,13 @@
+"""Runs the SQL sessions that SQL servers relay to this gateway (docs/architecture/15-postgresql-protocol.md).
+
+Each layer imports only those below it.
+
+| layer | what it does |
+|---|---|
+| `manager.py` | opens sessions, and hands them what arrives on the links |
+| `handler.py` | answers the messages of the simple and the extended protocol |
+| `statements/` | runs utility statements, such as SET, FETCH and COPY |
+| `session.py` | holds a connection's settings, portals and notifications |
+| `store/` | runs all other statements, and keeps the transaction block and the advisory locks |
+| `base/` | frames messages, and shares time and memory among users |
+"""

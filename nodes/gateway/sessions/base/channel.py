@@ -1,0 +1,246 @@
+"""Splits the relayed bytes of a client into messages, and buffers the answers.
+
+*Invariant*: a session buffers at most two windows of input besides the one message that is wanted from it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.sessions.base.link import Link
+from nodes.pgwire.errors import ClientDisconnected
+from nodes.pgwire.messages import CLOSE, FLUSH, SYNC
+from txstore.errors import StoreError
+from txstore.protocol.relay import ACKNOWLEDGE_BYTES, WINDOW_BYTES, Output, Phase
+
+WRITE_AT_BYTES = 64 << 10
+HEADER_BYTES = 5
+MESSAGE_BYTES = 50  # the memory of a message besides its content
+_AFTER_COMMIT = (CLOSE, FLUSH, SYNC)  # drivers believe in a commit only after the answers to these
+
+OutputPosition = tuple[int, int]  # the number of writes, and that of the messages which were sent since the last one
+
+
+class Channel:
+    """Calls `on_drained` whenever it has room again. Reading and flushing raise ClientDisconnected."""
+
+    def __init__(self, link: Link, pid: int) -> None:
+        self.on_drained: Callable[[], None] | None = None
+        self.is_closed = False
+        self.txn = ""  # see `Output`
+        self._is_last_attempt = False
+        self._is_idle = False
+        self._link = link
+        self._pid = pid
+        self._received = b""
+        self._at = 0  # the start of the next message in `_received`
+        self._arrived: list[bytes] = []  # these follow it
+        self._unread_bytes = 0
+        self._unsent: list[bytes] = []
+        self._unsent_bytes = 0
+        self._backlog = bytearray()  # what did not fit into the window
+        self._is_within_message = False
+        # These count bytes since the session began.
+        self._input_count = 0
+        self._input_taken = 0
+        self._output_count = 0
+        self._output_taken = 0
+        self._writes = 0
+        self._reads_since_termination = 0
+        self._fatal_message = b""
+        self._waiter: Future[None] = Future()
+
+    # -- reading
+
+    async def fill(self, count: int) -> None:
+        """Waits until this many bytes can be read."""
+        while self._unread_bytes < count:
+            if self._input_count - self._input_taken >= ACKNOWLEDGE_BYTES:
+                self._input_taken = self._input_count
+                self._relay(b"")
+            await self._next_event()
+        if self._arrived and len(self._received) - self._at < count:
+            self._received = b"".join([self._received[self._at :], *self._arrived])
+            self._at = 0
+            self._arrived.clear()
+
+    def has(self, count: int) -> bool:
+        """Returns whether `fill` has nothing to do."""
+        return len(self._received) - self._at >= count
+
+    def length_at(self, offset: int) -> int:
+        """Returns the length in the header that begins this far ahead. Call `fill` first."""
+        received = self._received
+        at = self._at + offset
+        return received[at + 1] << 24 | received[at + 2] << 16 | received[at + 3] << 8 | received[at + 4]
+
+    def take(self, length: int) -> tuple[bytes, bytes]:
+        """Returns the type and the body of the next message. Call `fill` first."""
+        start = self._at
+        kind = self._received[start : start + 1]
+        if self._fatal_message:
+            self._reads_since_termination += 1
+            if kind not in _AFTER_COMMIT or self._reads_since_termination > len(_AFTER_COMMIT):
+                self.check_termination()
+        self._is_idle = False
+        self._at += 1 + length
+        self._unread_bytes -= 1 + length
+        body = self._received[start + HEADER_BYTES : self._at]
+        if self._at > WINDOW_BYTES or self._at == len(self._received):
+            self._received = self._received[self._at :]
+            self._at = 0
+        return kind, body
+
+    async def next_type(self) -> bytes:
+        """Returns the type of the next message, and leaves the message unread."""
+        if not self.has(1):
+            await self.fill(1)
+        return self._received[self._at : self._at + 1]
+
+    async def is_sync_next(self) -> bool:
+        """Looks past Flush and Close, which some drivers send in between, but only at what has already arrived."""
+        kind = await self.next_type()
+        offset = 0
+        for _ in range(2):
+            if kind not in (FLUSH, CLOSE) or not self.has(offset + HEADER_BYTES):
+                break
+            offset += 1 + self.length_at(offset)
+            kind = self._received[self._at + offset : self._at + offset + 1]
+        return kind == SYNC
+
+    def _next_event(self) -> Future[None]:
+        self.check_termination()
+        if self.is_closed:
+            raise ClientDisconnected
+        self._waiter = Future()
+        return self._waiter
+
+    def interrupt(self, error: StoreError) -> None:
+        """Makes the present wait for the client raise this error."""
+        self._waiter.resolve(error)
+
+    # -- writing
+
+    def send(self, message: bytes) -> None:
+        self._unsent.append(message)
+        self._unsent_bytes += len(message)
+
+    @property
+    def position(self) -> OutputPosition:
+        return self._writes, len(self._unsent)
+
+    @property
+    def unsent_memory(self) -> int:
+        return self._unsent_bytes + MESSAGE_BYTES * len(self._unsent)
+
+    def discard_after(self, position: OutputPosition) -> bool:
+        """Drops the messages after `position`. Returns False if the client may already have some."""
+        writes, count = position
+        if writes == self._writes:
+            del self._unsent[count:]
+            self._unsent_bytes = sum(map(len, self._unsent))
+        return writes == self._writes
+
+    @property
+    def is_writable(self) -> bool:
+        return not self._backlog and not self.is_closed
+
+    @property
+    def needs_flush(self) -> bool:
+        return self._unsent_bytes > WRITE_AT_BYTES
+
+    def send_now(self, message: bytes) -> None:
+        """Sends a message that the client has not asked for. Check `is_writable` first."""
+        self.send(message)
+        self._write()
+
+    def mark_idle(self, txn: str) -> None:
+        """Says that all messages so far have their answers. `txn` is the id of the open transaction, or ""."""
+        self._is_idle = True
+        self.txn = txn
+        self._is_last_attempt = True
+
+    def announce(self, txn: str) -> None:
+        """Tells the SQL server of a transaction before that can commit, in case this node then fails."""
+        if txn != self.txn:
+            self.txn = txn
+            self._is_last_attempt = False
+            self._relay(b"")
+            self._link.flush()
+
+    async def flush(self) -> None:
+        if self.is_closed:
+            raise ClientDisconnected
+        self._write()
+        while self._backlog:
+            await self._next_event()
+
+    def _write(self) -> None:
+        data = b"".join(self._unsent)
+        self._unsent = []
+        self._unsent_bytes = 0
+        self._writes += 1
+        if self._backlog or len(data) > self._room():
+            self._backlog += data
+            self._write_backlog()
+        else:
+            self._relay(data)
+
+    def _room(self) -> int:
+        return WINDOW_BYTES - (self._output_count - self._output_taken)
+
+    def _write_backlog(self) -> None:
+        if data := bytes(self._backlog[: self._room()]):
+            del self._backlog[: len(data)]
+            self._is_within_message = bool(self._backlog)
+            self._relay(data)
+
+    def _relay(self, data: bytes) -> None:
+        phase = Phase.BUSY
+        if self.is_closed:
+            phase = Phase.CLOSED
+        elif self._is_within_message:
+            phase = Phase.WITHIN_MESSAGE
+        elif self._is_idle and not self._unread_bytes:
+            phase = Phase.IDLE
+            self._input_taken = self._input_count
+        self._output_count += len(data)
+        self._link.send(Output(self._pid, data, self._input_taken, phase, self.txn, self._is_last_attempt), len(data))
+
+    def close(self) -> None:
+        """Sends what fits into the window, and drops the rest."""
+        if not self.is_closed:
+            self._write()
+            self.on_disconnected()
+            self._relay(b"")
+
+    def request_termination(self, fatal_message: bytes) -> None:
+        """Ends the connection with this message when it next waits, or reads more than the end of a commit."""
+        self._fatal_message = fatal_message
+        self._waiter.resolve()
+
+    def check_termination(self) -> None:
+        """Raises ClientDisconnected after `request_termination`."""
+        if self._fatal_message:
+            self.send(self._fatal_message)
+            self.close()
+            raise ClientDisconnected
+
+    # -- events of the link
+
+    def on_input(self, data: bytes, taken: int) -> None:
+        if data:
+            self._arrived.append(data)
+            self._unread_bytes += len(data)
+            self._input_count += len(data)
+        self._output_taken = taken
+        if self._backlog:
+            self._write_backlog()
+            if not self._backlog and self.on_drained is not None:
+                self.on_drained()
+        self._waiter.resolve()
+
+    def on_disconnected(self) -> None:
+        self.is_closed = True
+        self._waiter.resolve()

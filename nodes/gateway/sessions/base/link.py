@@ -1,0 +1,69 @@
+"""Sends batches to an SQL server, and makes calls to it (txstore/protocol/relay.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.sessions.base.scheduler import Scheduler
+from txstore.errors import OutcomeUnknown, StoreError
+from txstore.protocol import relay
+
+SendBatch = Callable[[list[relay.FromNode]], None]
+
+
+class Link:
+    """While it is between two connections, `send_batch` is None, and its items wait."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.send_batch: SendBatch | None = None
+        self._scheduler = scheduler
+        self._items: list[Any] = []
+        self._bytes = 0
+        self._calls: dict[int, Future[Any]] = {}
+        self._call_count = 0
+        self._is_closed = False
+
+    def send(self, item: Any, size: int = 0) -> None:
+        """The item leaves after this round of the sessions."""
+        if self._is_closed:
+            return
+        self._items.append(item)
+        self._bytes += size
+        if self._bytes > relay.BATCH_BYTES:
+            self.flush()
+        else:
+            self._scheduler.wake()
+
+    def flush(self) -> None:
+        if self._items and self.send_batch is not None:
+            items = self._items
+            self._items = []
+            self._bytes = 0
+            self.send_batch(items)
+
+    def call(self, question: relay.Question) -> Future[Any]:
+        if self._is_closed:
+            raise _closed()
+        answer: Future[Any] = Future()
+        self._call_count += 1
+        self._calls[self._call_count] = answer
+        self.send(relay.Call(self._call_count, question))
+        return answer
+
+    def on_answer(self, answer: relay.Answer) -> None:
+        if (waiting := self._calls.pop(answer.call, None)) is not None:
+            waiting.resolve(answer.value, None if answer.error is None else StoreError.of(answer.error))
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.fail_calls()
+
+    def fail_calls(self) -> None:
+        while self._calls:
+            self._calls.popitem()[1].resolve(_closed())
+
+
+def _closed() -> OutcomeUnknown:
+    return OutcomeUnknown("the SQL server has not answered the node")

@@ -1,0 +1,175 @@
+"""Runs the tasks of sessions between the driver's turns, so that no client can hold up consensus.
+
+Users take turns of SLICE_MS, however many sessions they have. After ROUND_MS, the event loop does its other work.
+
+*Invariant*: an exception in a session's task ends only that task.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from nodes.environment import Environment
+from nodes.gateway.base.tasks import Future, Task
+
+SLICE_MS, ROUND_MS = 3, 10
+# A user whose task could not be interrupted for this long rests for as long again, up to the maximum.
+LONG_STEP_MS, MAX_REST_MS = 50, 250
+
+log = logging.getLogger("txstore.sessions")
+
+
+class Scheduler:
+    """Calls `after_round` when the tasks of a round have run, so that their answers leave together."""
+
+    def __init__(self, env: Environment, after_round: Callable[[], None]) -> None:
+        self.env = env
+        self.now_ms = 0  # the monotonic time at which the running task was resumed
+        self.slice_ends_ms = 0
+        self._after_round = after_round
+        self._queues: deque[RunQueue] = deque()
+        self._is_round_due = False
+
+    def add(self, queue: RunQueue) -> None:
+        self._queues.append(queue)
+        self.wake()
+
+    def wake(self) -> None:
+        if not self._is_round_due:
+            self._is_round_due = True
+            self.env.call_soon(self._run_round)
+
+    def _run_round(self) -> None:
+        self.now_ms = self.env.monotonic_ms()
+        round_ends_ms = self.now_ms + ROUND_MS
+        while self._queues and self.now_ms < round_ends_ms:
+            self._run_slice(self._queues.popleft())
+        self._after_round()
+        self._is_round_due = False
+        if self._queues:
+            self.wake()
+
+    def _run_slice(self, queue: RunQueue) -> None:
+        self.slice_ends_ms = self.now_ms + SLICE_MS
+        while queue.ready and self.now_ms < self.slice_ends_ms:
+            queue.ready.popleft().resume()
+            self.now_ms = self.env.monotonic_ms()
+        overrun_ms = self.now_ms - self.slice_ends_ms
+        if overrun_ms > LONG_STEP_MS:
+            self.env.call_later(min(overrun_ms, MAX_REST_MS), partial(self.add, queue))
+        elif queue.ready:
+            self._queues.append(queue)
+        else:
+            queue.is_scheduled = False
+
+
+class RunQueue:
+    """Holds the tasks of one user that are ready to run. It is also their `TaskEnvironment`."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self.scheduler = scheduler
+        self.env = scheduler.env
+        self.ready: deque[SessionTask] = deque()
+        self.is_scheduled = False
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        SessionTask(self, work)
+
+    def add(self, task: SessionTask) -> None:
+        self.ready.append(task)
+        if not self.is_scheduled:
+            self.is_scheduled = True
+            self.scheduler.add(self)
+
+    async def take_turn(self) -> None:
+        """Call it between two pieces of work."""
+        if self.env.monotonic_ms() >= self.scheduler.slice_ends_ms:
+            next_round: Future[None] = Future()
+            self.env.call_soon(next_round.resolve)
+            await next_round
+
+    def timer(self, seconds: float) -> Future[None]:
+        expired: Future[None] = Future()
+        self.env.call_later(round(seconds * 1000), expired.resolve)
+        return expired
+
+    async def sleep(self, seconds: float) -> None:
+        await self.timer(seconds)
+
+    def now(self) -> float:
+        return self.env.monotonic_ms() / 1000
+
+    def random(self) -> float:
+        return self.env.rng.random()
+
+    def new_wakeup(self) -> Event:
+        return Event(self)
+
+
+class SessionTask(Task):
+    """Does not continue within the call that resolves its future, but in its user's next turn."""
+
+    def __init__(self, queue: RunQueue, work: Coroutine[Any, Any, None]) -> None:
+        self._queue = queue
+        super().__init__(work, _log_failure)
+
+    def step(self) -> None:
+        self._queue.add(self)
+
+    def resume(self) -> None:
+        try:
+            super().step()
+        except Exception as error:
+            _log_failure(error)
+
+
+def _log_failure(error: Exception | None) -> None:
+    if error is not None:
+        log.error("a task of a session ends because of a bug", exc_info=error)
+
+
+class Event:
+    """One task at a time waits for it."""
+
+    def __init__(self, queue: RunQueue) -> None:
+        self._queue = queue
+        self._is_set = False
+        self._waiter: Future[None] = Future()
+
+    async def wait(self, seconds: float) -> None:
+        if not self._is_set:
+            self._waiter = self._queue.timer(seconds)
+            await self._waiter
+
+    def set(self) -> None:
+        self._is_set = True
+        self._waiter.resolve()
+
+
+class Semaphore:
+    """A waiter leaves the queue by resolving its own future with an error."""
+
+    def __init__(self, permits: int = 1) -> None:
+        self._free = permits
+        self._waiting: deque[Future[None]] = deque()
+
+    def acquire(self) -> Future[None]:
+        granted: Future[None] = Future()
+        if self._free:
+            self._free -= 1
+            granted.resolve()
+        else:
+            self._waiting.append(granted)
+        return granted
+
+    def release(self) -> None:
+        while self._waiting:
+            waiter = self._waiting.popleft()
+            if not waiter.is_done:
+                waiter.resolve()
+                return
+        self._free += 1

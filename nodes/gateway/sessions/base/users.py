@@ -1,0 +1,158 @@
+"""Limits what the sessions of one user may use in this node.
+
+*Invariant*: a change of a user's rights reaches an open session before its next statement after RECHECK_INTERVAL_S.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Generic, TypeVar
+from weakref import finalize
+
+import msgspec
+
+from nodes.gateway.sessions.base.link import Link
+from nodes.gateway.sessions.base.scheduler import RunQueue, Semaphore
+from nodes.pgwire.errors import FatalError
+from txstore.errors import TooManyRequests
+from txstore.protocol.relay import RECHECK_INTERVAL_S, Account, CheckAccount
+
+MAX_REQUESTS = 64  # more statements outside transactions wait, so that the gateway refuses none of them
+MAX_USER_MEMORY_BYTES = 256 << 20  # for prepared statements, long messages, and rows that the client has not got yet
+MAX_NODE_MEMORY_BYTES = 1 << 30  # if all users together have this much, each gets only the next figure
+GUARANTEED_BYTES = 16 << 20
+ENTRY_BYTES = 1_000
+SMALL_BYTES = 5_000
+_RECHECK_MS = round(RECHECK_INTERVAL_S * 1000)
+
+T = TypeVar("T")
+
+
+class UserState:
+    """Holds the account and the usage that a user's sessions on one link share. `node_memory` counts that of all."""
+
+    def __init__(self, account: Account, link: Link, tasks: RunQueue, node_memory: Callable[[], int]) -> None:
+        self.account = account
+        self.link = link
+        self.tasks = tasks
+        self.memory_bytes = 0
+        self.spooled_bytes = 0
+        self.advisory_locks = 0
+        self.requests = Semaphore(MAX_REQUESTS)
+        # Large notifications are committed one at a time. An open transaction must not wait for a one-shot request,
+        # which may be waiting for its locks. So the key says whether the session has one.
+        self.notify_locks = {False: Semaphore(), True: Semaphore()}
+        self._node_memory = node_memory
+        self._valid_until_ms = 0
+        self._check_lock = Semaphore()
+
+    def update(self, account: Account) -> None:
+        self.account = account
+        self._valid_until_ms = self.tasks.env.monotonic_ms() + _RECHECK_MS
+
+    async def check(self) -> None:
+        """Raises FatalError if the user may not read any more."""
+        if self.tasks.scheduler.now_ms >= self._valid_until_ms:
+            await self._check_lock.acquire()
+            try:
+                if self.tasks.scheduler.now_ms >= self._valid_until_ms:
+                    self.update(msgspec.convert(await self.link.call(CheckAccount(self.account)), Account))
+            finally:
+                self._check_lock.release()
+        if not self.account.may_read:
+            raise FatalError(f'the user "{self.account.name}" may not read the store any more', "28000")
+
+    async def check_now(self) -> None:
+        """Notices a privilege that was just granted."""
+        self._valid_until_ms = 0
+        await self.check()
+
+    def check_memory_limit(self, size: int = 0) -> None:
+        """Raises TooManyRequests unless the user may hold this much more memory."""
+        if self.memory_bytes + size > MAX_USER_MEMORY_BYTES:
+            limit_mib = MAX_USER_MEMORY_BYTES >> 20
+            message = f"this user's prepared statements, cursors and unread results have over {limit_mib} MiB"
+            raise TooManyRequests(f"{message}: close some, or read many rows in a READ ONLY transaction")
+        if self.memory_bytes + size > GUARANTEED_BYTES and self._node_memory() + size > MAX_NODE_MEMORY_BYTES:
+            message = f"the sessions of this node hold {MAX_NODE_MEMORY_BYTES >> 20} MiB, which is the limit"
+            raise TooManyRequests(f"{message}: close some prepared statements and cursors, or try again later")
+
+    def reserve(self, size: int) -> None:
+        """Counts memory until `release`. Raises TooManyRequests."""
+        self.check_memory_limit(size)
+        self.hold(size)
+
+    def hold(self, size: int) -> None:
+        """Counts memory that cannot be refused any more, until `release`. The user's next statements are refused."""
+        self.memory_bytes += size
+
+    def release(self, size: int) -> None:
+        self.memory_bytes -= size
+
+    def reserving(self, size: int) -> _Holding:
+        """Counts memory during the block. Raises TooManyRequests, unless `size` is 0."""
+        if size:
+            self.check_memory_limit(size)
+        return self.holding(size)
+
+    def holding(self, size: int) -> _Holding:
+        """Holds memory during the block."""
+        return _Holding(self, size)
+
+    def hold_while_referenced(self, size: int) -> object:
+        """Holds memory for as long as the returned object exists."""
+        token: set[None] = set()  # a compiled class has no weak references
+        self.hold(size)
+        finalize(token, self.release, size)
+        return token
+
+
+class _Holding:
+    """Each statement has three such blocks, and `contextmanager` is slower."""
+
+    def __init__(self, user: UserState, size: int) -> None:
+        self._user, self._size = user, size
+
+    def __enter__(self) -> None:
+        self._user.memory_bytes += self._size
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        self._user.memory_bytes -= self._size
+
+
+class MeteredDict(Generic[T]):
+    """Holds a session's objects by name, and counts their memory against the user's limit."""
+
+    def __init__(self, user: UserState) -> None:
+        self._user = user
+        self._objects: dict[str, tuple[T, int]] = {}
+
+    def items(self) -> list[tuple[str, T]]:
+        return [(name, each) for name, (each, _) in self._objects.items()]
+
+    def get(self, name: str) -> T | None:
+        found = self._objects.get(name)
+        return None if found is None else found[0]
+
+    def put(self, name: str, value: T, size: int) -> None:
+        self.drop(name)
+        size += ENTRY_BYTES + len(name)
+        self._user.reserve(size)
+        self._objects[name] = value, size
+
+    def drop(self, name: str) -> None:
+        if name in self._objects:
+            self._user.release(self._objects.pop(name)[1])
+
+    def saved(self) -> dict[str, tuple[T, int]]:
+        """Returns each object with its size."""
+        return dict(self._objects)
+
+    def restore(self, saved: dict[str, tuple[T, int]]) -> None:
+        self.clear()
+        self._objects = dict(saved)
+        self._user.hold(sum([size for _, size in saved.values()]))
+
+    def clear(self) -> None:
+        for name in list(self._objects):
+            self.drop(name)

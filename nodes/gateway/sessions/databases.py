@@ -1,0 +1,80 @@
+"""Connects sessions to their databases, and does for DROP and RENAME what concerns the sessions in a database.
+
+That reaches the sessions of the same SQL server on all nodes. The others lose a dropped database at their next
+statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from nodes.gateway.base.tasks import deadline_after
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.sessions.base.users import UserState
+from nodes.gateway.sessions.store.result_sets import ResultSet
+from nodes.gateway.sessions.store.transactions import Transactions
+from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.errors import FatalError
+from nodes.pgwire.settings import SessionSettings
+from nodes.sql.databases import database_def, database_info, find_database
+from txstore.errors import BadRequest, Unavailable
+from txstore.protocol import database_commands
+from txstore.protocol.database_commands import DROP, RENAME, SET
+from txstore.protocol.relay import FindSessions
+from txstore.protocol.requests import DatabaseInfo
+
+LOOKUP_MS = 3_000
+EXIT_POLLS, POLL_S = 100, 0.05  # like PostgreSQL, it gives other sessions five seconds to end
+
+
+async def find(gateway: Gateway, name: str) -> DatabaseInfo:
+    """Raises FatalError. Without a leader of `s0`, this node's catalog serves, so that a new session can still read
+    stale rows. Each of its statements is checked anyway."""
+    is_current = False
+    with suppress(Unavailable):
+        await gateway.statements.refresh_catalog(deadline_after(gateway.host.now, LOOKUP_MS))
+        is_current = True
+    entry = find_database(gateway.catalog.table, name)
+    if entry is None and not is_current:
+        raise FatalError(
+            f'the database "{name:.80}" cannot be looked up: {gateway.host.explain_timeout("s0")}', "57P03"
+        )
+    if entry is None:
+        hint = 'Connect to "txstore" or "postgres", and create it there.'
+        raise FatalError(f'database "{name:.80}" does not exist', "3D000", hint)
+    if not database_def(entry).allows_connections:
+        raise FatalError(f'database "{name}" is not currently accepting connections', "55000")
+    return database_info(gateway.catalog.table, entry)
+
+
+async def run(
+    transactions: Transactions,
+    statement: SqlCommand,
+    in_store: Callable[[], Awaitable[ResultSet]],
+    warn: Callable[..., None],
+) -> ResultSet:
+    """Runs a statement about a database. Raises StoreError."""
+    statement.check_may_reread()
+    command = database_commands.parse(statement.sql)
+    if command.action == SET and command.value is not None:
+        SessionSettings("", 0).set_initial(command.setting, command.value)
+    if command.action not in (DROP, RENAME) or command.name == transactions.settings.context.database:
+        return await in_store()
+    entry = find_database((await transactions.current_catalog()).table, command.name)
+    if entry is not None and not command.options.get("force"):
+        await _wait_until_unused(transactions.user, command.name, database_def(entry).namespace)
+    result = await in_store()
+    if entry is None:
+        warn("NOTICE", "00000", f'database "{command.name}" does not exist, skipping')
+    elif command.action == DROP:
+        await transactions.user.link.call(FindSessions(database_def(entry).namespace, terminates=True))
+    return result
+
+
+async def _wait_until_unused(user: UserState, name: str, namespace: str) -> None:
+    for _ in range(EXIT_POLLS):
+        if not await user.link.call(FindSessions(namespace, terminates=False)):
+            return
+        await user.tasks.sleep(POLL_S)
+    raise BadRequest(f'database "{name}" is being accessed by other users', sqlstate="55006")

@@ -1,0 +1,430 @@
+"""Answers the messages of a session, in the simple and the extended protocol.
+
+The source is the chapter "Message Flow" of PostgreSQL's manual. Two look-aheads save rounds in the store, and are
+safe because a client must send Sync or Flush before it may wait for an answer. An Execute that Sync follows can be a
+one-shot request. A Describe that Execute follows gets the columns of the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+from nodes.gateway.sessions.base.channel import Channel
+from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for
+from nodes.gateway.sessions.session import SqlSession
+from nodes.gateway.sessions.statements import cursors, utility
+from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, ResultSet, size_of
+from nodes.pgwire import messages, types
+from nodes.pgwire import settings as guc
+from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.conversions import CELL_WORK, DecodeParameters, EncodeRows, ValueTypes
+from nodes.pgwire.errors import FatalError, error_fields, sql_error
+from nodes.pgwire.messages import (
+    BIND,
+    CLOSE,
+    DESCRIBE,
+    EXECUTE,
+    FLUSH,
+    PARSE,
+    QUERY,
+    SYNC,
+    TERMINATE,
+    MessageReader,
+)
+from txstore.errors import DID_NOT_HAPPEN, NotSupported, StoreError
+from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
+from txstore.protocol.requests import Column
+
+MAX_BATCH_STATEMENTS = 1_000
+
+_PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
+_PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
+UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
+_UNKNOWN = 705  # the type of a string literal
+
+
+class ProtocolHandler:
+    def __init__(self, channel: Channel, session: SqlSession) -> None:
+        self._channel, self._session = channel, session
+        self._is_skipping = False  # after an error in the extended protocol, until Sync
+        self._has_executed = False  # since the last ReadyForQuery
+        self._undescribed: Portal | None = None  # its Describe waits for the Execute that follows
+
+    async def run(self) -> None:
+        """Returns when the client sends Terminate. Raises ClientDisconnected or FatalError."""
+        await self._ready()
+        # An idle session must not keep its last message.
+        while await self._process_message():
+            pass
+
+    async def _process_message(self) -> bool:
+        """Returns whether the session goes on."""
+        kind, body = await self._session.message()
+        if kind == TERMINATE:
+            return False
+        if kind not in _PASSIVE_MESSAGES:
+            self._session.notifications.set_idle(False)
+            self._session.start_timeouts()
+        if kind not in _HANDLERS:
+            raise FatalError(f"invalid frontend message type {kind[0]}")
+        if not self._is_skipping or kind == SYNC:
+            self._is_skipping = not await self._guarded(self._handle(kind, body)) and kind not in (QUERY, SYNC)
+            if kind in (QUERY, SYNC):
+                await self._guarded(self._end_implicit_block())
+                await self._ready()
+            if self._is_skipping:
+                await self._channel.flush()
+        return True
+
+    async def _handle(self, kind: bytes, body: bytes) -> None:
+        self._session.transactions.interrupts.clear_pending()
+        if kind in (QUERY, PARSE, BIND, EXECUTE):  # a failed check must not follow a statement that has committed
+            await self._session.user.check()
+        await _HANDLERS[kind](self, MessageReader(body, encoding=self._session.settings.encoding))
+
+    async def _guarded(self, work: Awaitable[None]) -> bool:
+        """Reports an error, which makes the transaction fail. Returns whether there was none."""
+        try:
+            await work
+            return True
+        except StoreError as error:
+            if error.info.outcome == DID_NOT_HAPPEN:
+                self._channel.check_termination()
+            fields = error_fields(error)
+            self._channel.send(messages.error_response(fields, encoding=self._session.settings.encoding))
+        self._undescribed = None
+        self._session.user_types.clear()
+        await self._session.transactions.fail()
+        return False
+
+    async def _end_implicit_block(self) -> None:
+        block = self._session.transactions.block
+        if block is None or not block.is_explicit:
+            await self._session.end_block(commits=True)
+
+    async def _ready(self) -> None:
+        settings = self._session.settings
+        for name, value in settings.unreported_changes():
+            self._channel.send(messages.framed(b"S", messages.strings(name, value, encoding=settings.encoding)))
+        block = self._session.transactions.block
+        self._session.notifications.set_idle(block is None)
+        self._session.mark_idle()
+        self._has_executed = False
+        self._channel.send(messages.framed(b"Z", b"I" if block is None else b"E" if block.is_failed else b"T"))
+        await self._channel.flush()
+        self._session.retries.release()
+        self._session.timeouts.on_idle(block is not None)
+
+    def _begins_transaction(self) -> bool:
+        """Call it once for each Query or Execute. Only the first of a transaction can run again after a conflict."""
+        is_first = not self._has_executed and self._session.transactions.block is None
+        self._has_executed = True
+        return is_first
+
+    # -- the simple protocol
+
+    async def _on_query(self, fields: MessageReader) -> None:
+        parsed = await self._session.split(fields.string())
+        fields.end()
+        self._session.statements.drop("")
+        if not parsed:
+            self._channel.send(messages.EMPTY_QUERY)
+        with self._session.user.reserving(_metered_size(parsed)):
+            if self._begins_transaction() and (len(parsed) == 1 or all(map(_is_undone_by_rollback, parsed))):
+                await self._session.retries.run(partial(self._run_all, parsed))
+            else:
+                await self._run_all(parsed)
+
+    async def _run_all(self, parsed: tuple[SqlCommand, ...]) -> None:
+        session, tail = self._session, _start_of_tail(parsed)
+        for at, command in enumerate(parsed):
+            session.mark_active(command)
+            if at:
+                session.start_timeouts()
+            if at == tail and self._can_batch(parsed[at:]) and (results := await self._try_batch(parsed[at:])):
+                for rows in results:
+                    self._complete(rows, await self._send_rows(rows))
+                return
+            if len(parsed) > 1 and (command.tag == "VACUUM" or command.is_concurrent):
+                session.check_not_failed(command)
+                name = f"{command.tag} CONCURRENTLY" if command.is_concurrent else command.tag
+                raise sql_error("25001", f"{name} cannot run inside a transaction block")
+            if len(parsed) > 1 and command.manages_roles:
+                raise utility.not_alone(command.tag)
+            if command.placeholders:
+                raise sql_error("42P02", f"there is no parameter {command.placeholders[0].text}")
+            is_autocommit = at == len(parsed) - 1 and not (command.kind == WRITE and self._may_fail_encoding(command))
+            rows = await utility.execute(
+                session, Portal(PreparedStatement(command, []), [], is_autocommit=is_autocommit)
+            )
+            count = await self._send_rows(rows)
+            await (self._end_implicit_block() if at == len(parsed) - 1 else session.retries.yield_control())
+            self._complete(rows, count)
+
+    async def _try_batch(self, parsed: tuple[SqlCommand, ...]) -> list[ResultSet]:
+        """Returns [] for schema changes that the store cannot plan together. One by one, they take much longer."""
+        self._session.check_not_failed(parsed[0])
+        try:
+            return await self._session.runner.run_batch(parsed)
+        except NotSupported:
+            if parsed[0].kind != DDL or self._session.settings[guc.IDEMPOTENCY_KEY]:
+                raise
+        return []
+
+    def _can_batch(self, parsed: tuple[SqlCommand, ...]) -> bool:
+        """Returns whether these last statements of a query can be one request. It takes locks, so
+        reads take part only if an idempotency key requires that."""
+        kinds = {each.kind for each in parsed}
+        if len(parsed) == 1 or self._session.transactions.has_begun or len(parsed) > MAX_BATCH_STATEMENTS:
+            return False
+        if any(each.tag == "DO" for each in parsed):  # it may change the schema
+            return False
+        if kinds == {DDL}:
+            return not any(each.is_concurrent for each in parsed)
+        has_idempotency_key = WRITE in kinds and self._session.settings[guc.IDEMPOTENCY_KEY] != ""
+        return (kinds == {WRITE} or has_idempotency_key) and not any(map(self._may_fail_encoding, parsed))
+
+    def _may_fail_encoding(self, command: SqlCommand) -> bool:
+        """Returns whether the client's encoding can make the command fail after it has run."""
+        return command.returns_rows and not self._session.settings.encoding.is_unicode
+
+    async def _send_rows(self, rows: ResultSet, codes: list[int] | None = None, max_rows: int = 0) -> int:
+        """Sends up to `max_rows` rows, or all, and returns their number. `codes` are the formats of the extended
+        protocol, in which the client asks for the columns itself."""
+        columns = rows.columns
+        if columns is None:
+            return 0
+        session = self._session
+        formats = formats_for(codes or [], len(columns))
+        binary: ValueTypes | None = None
+        if BINARY in formats:
+            binary = await session.value_types(_oids_in(formats, [types.oid_of(each) for each in columns]))
+            EncodeRows(binary, [], 0).run()  # refuses a type without a binary format
+        if codes is None:
+            self._send_columns(columns, [])
+        count = 0
+        while not rows.is_exhausted and not 0 < max_rows <= count:
+            batch = await rows.next_batch(max_rows - count if max_rows else BATCH_ROWS)
+            if binary is None:
+                data = messages.text_rows(batch, session.settings.encoding)
+            else:
+                with session.user.holding(rows.size):
+                    data = await session.convert(EncodeRows(binary, batch, size_of(batch, CELL_WORK)))
+            await session.send_part(rows, data)
+            count += len(batch)
+        rows.release()
+        return count
+
+    def _send_columns(self, columns: Sequence[Column] | None, codes: list[int]) -> None:
+        formats = formats_for(codes, len(columns)) if columns else []
+        self._channel.send(messages.row_description(columns, formats, self._session.settings.encoding))
+
+    def _complete(self, rows: ResultSet, count: int) -> None:
+        tag = f"{rows.tag} {count}" if rows.is_counted else rows.tag
+        self._channel.send(
+            messages.framed(b"C", messages.strings(tag)) if rows.is_exhausted else messages.PORTAL_SUSPENDED
+        )
+
+    # -- the extended protocol
+
+    async def _on_parse(self, fields: MessageReader) -> None:
+        session, name = self._session, fields.string()
+        if not name:
+            session.statements.drop(name)
+        parsed = await self._session.split(fields.string())
+        oids = fields.numbers("I")
+        fields.end()
+        if len(parsed) > 1:
+            raise sql_error("42601", "cannot insert multiple commands into a prepared statement")
+        if name and session.statements.get(name) is not None:
+            raise sql_error("42P05", f'prepared statement "{name:.80}" already exists')
+        statement = PreparedStatement(None, [0 if each == _UNKNOWN else each for each in oids])
+        for command in parsed:
+            session.check_not_failed(command)
+            with session.user.reserving(_metered_size(parsed)):
+                casts = await session.user_types.casts(oids, command.kind == DDL)
+                statement.command = command.with_casts(casts)
+                statement.oids += [0] * (command.count - len(oids))
+                if command.kind in (READ, WRITE) and await session.retries.source.next_type() == SYNC:
+                    await utility.describe(
+                        session, PreparedStatement(statement.command, statement.oids)
+                    )  # the client only wants to see its errors
+        session.statements.put(name, statement, statement.size)
+        self._channel.send(messages.PARSE_COMPLETE)
+
+    async def _on_bind(self, fields: MessageReader) -> None:
+        session, name = self._session, fields.string()
+        statement = session.statement(fields.string())
+        codes, count = fields.numbers("H"), fields.count()
+        cells = [fields.cell() for _ in range(count)]
+        portal = Portal(statement, [])
+        portal.formats = fields.numbers("H")
+        fields.end()
+        if len(cells) != len(statement.oids):
+            message = f"bind message supplies {len(cells)} parameters, but the statement requires {len(statement.oids)}"
+            raise sql_error("08P01", message)
+        if name and session.portals.get(name) is not None:
+            raise sql_error("42P03", f'portal "{name:.80}" already exists')
+        formats = formats_for(codes, len(cells))
+        if BINARY in formats:
+            if 0 in _oids_in(formats, statement.oids):
+                await utility.describe(session, statement)
+            value_types = await session.value_types(_oids_in(formats, statement.oids))
+            portal.params = await session.convert(DecodeParameters(value_types, cells, fields.at))
+        else:
+            portal.params = [None if cell is None else session.settings.encoding.decode(cell) for cell in cells]
+        session.portals.put(name, portal, portal.size)
+        self._channel.send(messages.BIND_COMPLETE)
+
+    async def _on_describe(self, fields: MessageReader) -> None:
+        session, kind, name = self._session, fields.take(1), fields.string()
+        fields.end()
+        if kind == b"S":
+            await utility.describe(session, statement := session.statement(name))
+            self._channel.send(messages.parameter_description(statement.oids))
+            self._send_columns(statement.columns, [])
+        elif kind != b"P":
+            raise sql_error("08P01", f"invalid DESCRIBE message subtype {kind[0]}")
+        elif _may_look_ahead(portal := session.portal(name)) and await session.retries.source.next_type() == EXECUTE:
+            self._undescribed = portal
+        else:
+            await self._describe(portal)
+
+    async def _describe(self, portal: Portal) -> None:
+        if portal.rows is None:
+            await utility.describe(self._session, portal.statement)
+        self._send_columns(portal.statement.columns if portal.rows is None else portal.rows.columns, portal.formats)
+
+    async def _on_execute(self, fields: MessageReader) -> None:
+        name, max_rows = fields.string(), max(0, fields.integer())
+        fields.end()
+        portal, undescribed, self._undescribed = self._session.portal(name), self._undescribed, None
+        if undescribed is not None and undescribed is not portal:
+            await self._describe(undescribed)
+        if (command := portal.statement.command) is None:
+            self._channel.send(messages.EMPTY_QUERY)
+            return
+        self._session.mark_active(command)
+        self._session.check_not_failed(command)
+        retries = self._session.retries
+        execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, max_rows)
+        is_repeatable = (_is_undone_by_rollback(command) or command.tag == "DEALLOCATE") and not portal.is_holdable
+        if not self._begins_transaction():
+            if not is_repeatable:
+                retries.disable()
+            await execute()
+            if not portal.result.is_exhausted:  # as in `_run_pipeline`
+                retries.disable()
+        elif is_repeatable and not await self._channel.is_sync_next():
+            restore, size = self._session.checkpoint()
+            await retries.run(partial(self._run_pipeline, restore, execute, portal), size)
+        else:
+            await retries.run(execute)
+
+    async def _run_pipeline(
+        self, restore: Callable[[], None], execute: Callable[[], Awaitable[None]], first: Portal
+    ) -> None:
+        """Makes one attempt at an Execute and the messages that follow it, for as long as they could run again."""
+        session, retries = self._session, self._session.retries
+        restore()
+        self._undescribed = None
+        await execute()
+        if not first.result.is_exhausted:  # its rows would stay in memory after its Close
+            retries.disable()
+        while retries.source is not self._channel or (
+            retries.can_retry and await self._channel.next_type() in _PIPELINED
+        ):
+            kind, body = await session.message()
+            session.start_timeouts()
+            await self._handle(kind, body)
+        if retries.can_retry:
+            await self._commit_before_sync()
+
+    async def _execute(self, name: str, portal: Portal, is_first: bool, describes: bool, max_rows: int) -> None:
+        try:
+            if is_first:
+                await self._start(portal, portal.statement.query, max_rows)
+            else:
+                await cursors.check_not_stale(self._session, portal)
+            if describes:
+                await self._describe(portal)
+            count = await self._send_rows(portal.result, portal.formats, max_rows)
+            if is_first and not portal.result.is_exhausted:
+                await self._session.retain_portal(name, portal)
+            self._complete(portal.result, count)
+            await self._commit_before_sync()
+        except StoreError:
+            self._session.portals.drop(name)
+            raise
+
+    async def _commit_before_sync(self) -> None:
+        """Does not leave the commit to a Sync that follows, which could not run the transaction again."""
+        block = self._session.transactions.block
+        is_implicit = block is not None and block.txn is not None and not block.is_explicit
+        if is_implicit and await self._session.retries.source.is_sync_next():
+            await self._end_implicit_block()
+
+    async def _start(self, portal: Portal, command: SqlCommand, max_rows: int) -> None:
+        """A write must not commit before its rows are sent, if sending them can fail."""
+        may_not_fit = max_rows > 0 or portal.may_fail_after_running or self._may_fail_encoding(command)
+        may_fail = command.kind == WRITE and command.returns_rows and may_not_fit
+        portal.is_autocommit = (
+            _may_look_ahead(portal) and not may_fail and await self._session.retries.source.is_sync_next()
+        )
+        portal.rows = await utility.execute(self._session, portal)
+
+    async def _on_close(self, fields: MessageReader) -> None:
+        kind, name = fields.take(1), fields.string()
+        fields.end()
+        if kind not in (b"S", b"P"):
+            raise sql_error("08P01", f"invalid CLOSE message subtype {kind[0]}")
+        (self._session.statements if kind == b"S" else self._session.portals).drop(name)
+        self._channel.send(messages.CLOSE_COMPLETE)
+
+    async def _on_flush(self, _: MessageReader) -> None:
+        await self._channel.flush()
+
+    async def _ignore(self, _: MessageReader) -> None:
+        """Handles Sync, and the rest of a COPY that has failed."""
+
+
+_HANDLERS: dict[bytes, Callable[[ProtocolHandler, MessageReader], Awaitable[None]]] = {
+    QUERY: ProtocolHandler._on_query,
+    PARSE: ProtocolHandler._on_parse,
+    BIND: ProtocolHandler._on_bind,
+    DESCRIBE: ProtocolHandler._on_describe,
+    EXECUTE: ProtocolHandler._on_execute,
+    CLOSE: ProtocolHandler._on_close,
+    FLUSH: ProtocolHandler._on_flush,
+    **dict.fromkeys((SYNC, b"d", b"c", b"f"), ProtocolHandler._ignore),
+}
+
+
+def _start_of_tail(parsed: tuple[SqlCommand, ...]) -> int:
+    """Returns the place after the last command that the session runs itself, or at which DDL begins or ends."""
+    at = len(parsed)
+    while at and not parsed[at - 1].tokens and (parsed[at - 1].kind == DDL) == (parsed[-1].kind == DDL):
+        at -= 1
+    return at
+
+
+def _is_undone_by_rollback(command: SqlCommand) -> bool:
+    if command.kind == UTILITY:
+        return command.tag in ("SET", "RESET", "SHOW", "NOTIFY")
+    return not command.is_concurrent and not command.has_lasting_call
+
+
+def _may_look_ahead(portal: Portal) -> bool:
+    """A client need not send another message before it waits for COPY to begin."""
+    command = portal.statement.command
+    return command is not None and command.tag != "COPY"
+
+
+def _oids_in(formats: list[int], oids: list[int]) -> list[int]:
+    return [oid if format else types.TEXT for format, oid in zip(formats, oids, strict=True)]
+
+
+def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:
+    size = sum([each.size for each in parsed])
+    return size if size > UNMETERED_BYTES else 0

@@ -1,0 +1,197 @@
+"""Opens the sessions of this gateway, hands them what arrives from their SQL servers, and ends them.
+
+*Invariants*: an exception in a session ends only its connection. The sessions of an SQL server that has gone, or is
+silent for SILENT_MS, are rolled back.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from nodes.constants import ORACLE_GROUP, SYSTEM_SHARD
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.sessions import databases
+from nodes.gateway.sessions.base.channel import Channel
+from nodes.gateway.sessions.base.link import Link, SendBatch
+from nodes.gateway.sessions.base.scheduler import RunQueue, Scheduler, log
+from nodes.gateway.sessions.base.users import UserState
+from nodes.gateway.sessions.handler import ProtocolHandler
+from nodes.gateway.sessions.notifications import NotificationHub
+from nodes.gateway.sessions.session import SqlSession
+from nodes.gateway.sessions.store.requests import Requester
+from nodes.pgwire import messages
+from nodes.pgwire.errors import ClientDisconnected, FatalError
+from txstore.errors import StoreError
+from txstore.protocol import ids, relay
+
+SILENT_MS = 10_000  # or `interactive_idle_ms`, if that is longer
+DISCONNECT_GRACE_MS = 1_000  # a statement may still end for this long after its client has gone
+
+
+class _Server:
+    """Holds what this node has of one SQL server. A session has its channel before it is open."""
+
+    def __init__(self, id: bytes, link: Link) -> None:
+        self.id = id
+        self.link = link
+        self.heard_at = 0
+        self.users: dict[int, UserState] = {}
+        self.channels: dict[int, Channel] = {}
+        self.sessions: dict[int, SqlSession] = {}
+
+
+class SessionManager:
+    """A `connection` is any object that stands for one of the node's connections."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self._host = gateway.host
+        self._servers: dict[bytes, _Server] = {}
+        self._by_connection: dict[object, _Server] = {}
+        self._scheduler = Scheduler(gateway.host.env, self._flush)
+        self._hub = NotificationHub(Requester(gateway, RunQueue(self._scheduler), 0))
+        self._is_stopping = False
+
+    def receive(self, connection: object, items: list[Any], send_batch: SendBatch) -> None:
+        """Takes a batch of `relay.ToNode`. No session runs within this call."""
+        for item in items:
+            server = self._by_connection.get(connection)
+            if server is not None and type(item) is relay.Input:
+                if (channel := server.channels.get(item.pid)) is not None:
+                    channel.on_input(item.data, item.taken)
+            elif type(item) is relay.Heartbeat:
+                self._on_heartbeat(server or self._attach(connection, item.link, send_batch))
+            elif server is not None and type(item) is relay.Detach:
+                self._detach(connection)
+            elif server is not None:
+                self._on_item(server, item)
+
+    def on_lost(self, connection: object) -> None:
+        if (server := self._by_connection.pop(connection, None)) is not None:
+            self._drop(server)
+
+    def tick(self) -> None:
+        silent_ticks = max(SILENT_MS, self._host.constants.interactive_idle_ms) // TICK_MS
+        for server in list(self._servers.values()):
+            if self._host.now - server.heard_at <= silent_ticks:
+                continue
+            if server.link.send_batch is None:
+                self._drop(server)
+            else:
+                server.heard_at = self._host.now
+                self._terminate(server, "the SQL server was silent for too long")
+                server.link.fail_calls()
+
+    def stop(self) -> None:
+        """Ends all sessions before the node stops. A commit that is under way still gets its answer."""
+        self._is_stopping = True
+        for server in self._servers.values():
+            self._on_heartbeat(server)
+            self._terminate(server, f"terminating connection because n{self._host.node} stops")
+
+    # -- links
+
+    def _attach(self, connection: object, id: bytes, send_batch: SendBatch) -> _Server:
+        server = self._by_connection[connection] = self._servers.setdefault(id, _Server(id, Link(self._scheduler)))
+        server.link.send_batch = send_batch
+        return server
+
+    def _detach(self, connection: object) -> None:
+        link = self._by_connection.pop(connection).link
+        link.send(relay.Detach())
+        link.flush()
+        link.send_batch = None
+
+    def _on_heartbeat(self, server: _Server) -> None:
+        host = self._host
+        server.heard_at = host.now
+        is_ready = host.is_ready and not self._is_stopping
+        server.link.send(
+            relay.NodeState(is_ready, host.leader_of(SYSTEM_SHARD) > 0, host.leader_of(ORACLE_GROUP) == host.node)
+        )
+
+    def _flush(self) -> None:
+        for server in self._servers.values():
+            server.link.flush()
+
+    def _drop(self, server: _Server) -> None:
+        self._servers.pop(server.id, None)
+        server.link.close()
+        for pid in list(server.channels):
+            self._disconnect(server, pid, grace_ms=0)
+
+    def _on_item(self, server: _Server, item: Any) -> None:
+        if isinstance(item, relay.Open):
+            self._open(server, item)
+        elif isinstance(item, relay.Answer):
+            server.link.on_answer(item)
+        elif isinstance(item, relay.ListSessions):
+            server.link.send(relay.SessionList({pid: session.state() for pid, session in server.sessions.items()}))
+        elif isinstance(item, relay.Disconnect):
+            self._disconnect(server, item.pid, DISCONNECT_GRACE_MS)
+        elif (session := server.sessions.get(item.pid)) is not None:
+            session.cancel() if isinstance(item, relay.Cancel) else session.terminate(relay.ADMIN_COMMAND)
+
+    # -- sessions
+
+    def _open(self, server: _Server, request: relay.Open) -> None:
+        account = request.account
+        if not 0 < account.id <= ids.MAX_USER or request.pid in server.channels:
+            return
+        if account.id not in server.users:
+            server.users[account.id] = UserState(account, server.link, RunQueue(self._scheduler), self._memory_bytes)
+        user = server.users[account.id]
+        user.update(account)
+        server.channels[request.pid] = Channel(server.link, request.pid)
+        user.tasks.spawn(self._run(server, user, request))
+
+    async def _run(self, server: _Server, user: UserState, request: relay.Open) -> None:
+        channel = server.channels[request.pid]
+        fatal: FatalError | None = None
+        try:
+            await self._serve(server, user, channel, request)
+        except ClientDisconnected:
+            pass
+        except FatalError as error:
+            fatal = error
+        except StoreError as refusal:
+            fatal = FatalError(str(refusal), refusal.info.sqlstate)
+        except Exception:
+            log.exception("a session ends because of a bug")
+            message = f"a bug, which the log of n{self._host.node} describes, ends the connection"
+            fatal = FatalError(f"{message}; the outcome is unknown", "XX000")
+        try:
+            if (session := server.sessions.pop(request.pid, None)) is not None:
+                await session.close()
+        finally:
+            del server.channels[request.pid]
+            if fatal is not None:
+                channel.send(messages.error_response(fatal.fields))
+            channel.close()
+
+    async def _serve(self, server: _Server, user: UserState, channel: Channel, request: relay.Open) -> None:
+        database = await databases.find(self._gateway, request.database)
+        session = server.sessions[request.pid] = SqlSession(user, request.pid, channel, self._hub, database)
+        session.start(database, request.settings)
+        server.link.send(relay.Opened(request.pid, database.namespace))
+        channel.send(messages.framed(b"K", request.cancel_key))
+        await ProtocolHandler(channel, session).run()
+
+    def _disconnect(self, server: _Server, pid: int, grace_ms: int) -> None:
+        if (channel := server.channels.get(pid)) is not None:
+            channel.on_disconnected()
+            self._host.env.call_later(grace_ms, partial(_abandon, server, pid))
+
+    def _terminate(self, server: _Server, reason: str) -> None:
+        for session in server.sessions.values():
+            session.terminate(reason)
+
+    def _memory_bytes(self) -> int:
+        return sum([user.memory_bytes for server in self._servers.values() for user in server.users.values()])
+
+
+def _abandon(server: _Server, pid: int) -> None:
+    if (session := server.sessions.get(pid)) is not None:
+        session.transactions.interrupts.abandon()

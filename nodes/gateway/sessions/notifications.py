@@ -1,0 +1,382 @@
+"""Implements LISTEN, UNLISTEN and NOTIFY, as PostgreSQL's manual describes them.
+
+All three take effect when their transaction commits. A session gets notifications only between its transactions.
+
+Notifications reach the sessions of all nodes (docs/architecture/17-change-feeds.md).
+A transaction that notifies writes one row of `txstore_notifications`. While any of its sessions listens, a node
+follows that table's change feed. The rows are overwritten in place, so nobody has to delete them.
+
+*Invariant*: a session that stays connected gets each notification of its channels once, in commit order. The
+listeners of one user cannot delay those of another.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from contextlib import suppress
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.sessions.base.channel import Channel
+from nodes.gateway.sessions.base.scheduler import Semaphore
+from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, SMALL_BYTES, UserState
+from nodes.gateway.sessions.store.requests import TIMEOUT_MS, Requester
+from nodes.gateway.sessions.store.transactions import NotifyAction, TransactionBlock, Transactions
+from nodes.pgwire import messages
+from nodes.pgwire import settings as guc
+from nodes.pgwire.errors import FatalError, sql_error
+from nodes.pgwire.settings import SessionSettings
+from txstore.errors import StoreError, TooLarge, Unavailable
+from txstore.protocol.feed import PAGE_CHANGES, Changes
+from txstore.protocol.messages import ChangesRequest
+from txstore.protocol.notifications import (
+    CREATE_TABLE,
+    ENTRY_BYTES,
+    SLOTS,
+    TABLE,
+    bytes_of,
+    check_size,
+    notify_statements,
+)
+from txstore.protocol.relay import RECHECK_INTERVAL_S
+from txstore.protocol.requests import Request, Statement
+
+LISTEN, UNLISTEN, NOTIFY = "LISTEN", "UNLISTEN", "NOTIFY"
+NAME_BYTES, PAYLOAD_BYTES = 63, 7_999  # as in PostgreSQL
+MAX_CHANNELS = 1_000
+MAX_QUEUED_BYTES = 16 << 20
+SELF_NOTIFY_WAIT_S = 1.0
+FEED_WAIT_MS, FEED_RETRY_S = 1_000, 0.25
+MAX_BACKLOG_BYTES = 64 << 20
+
+log = logging.getLogger("txstore.sessions")
+
+
+class EncodedNotification(NamedTuple):
+    """Holds a notification as the protocol sends it."""
+
+    commit_ts: int
+    database: str
+    channel: str
+    data: bytes
+
+
+class NotificationBatch(NamedTuple):
+    """Holds the notifications of one page of the feed, which take about `size` bytes."""
+
+    messages: list[EncodedNotification]
+    channels: set[str]
+    size: int
+
+
+class Subscriber(Protocol):
+    user: UserState
+
+    def deliver(self, batch: list[EncodedNotification]) -> None: ...
+    def end(self, error: FatalError) -> None: ...
+
+
+def _batch(page: Changes, channels: set[str]) -> NotificationBatch:
+    found = [
+        EncodedNotification(
+            each.commit_ts, database, channel, messages.notification(each.after["sender"], channel, payload)
+        )
+        for each in page.changes
+        if each.after is not None
+        for database, sent in [msgspec.json.decode(each.after["sent"])]
+        for channel, payload in sent
+        if channel in channels
+    ]
+    return NotificationBatch(found, {each.channel for each in found}, size_of(found))
+
+
+def size_of(found: list[EncodedNotification]) -> int:
+    return sum([ENTRY_BYTES + len(each.data) for each in found])
+
+
+class _UserSubscribers:
+    """Serves the listeners of one user, in a task of its own."""
+
+    def __init__(self, user: UserState) -> None:
+        self.subscribers: dict[str, set[Subscriber]] = {}  # by channel
+        self._user = user
+        self._batches: deque[NotificationBatch] = deque()
+        self._backlog_bytes = 0
+        user.tasks.spawn(self._check_user())
+
+    def add(self, batch: NotificationBatch) -> None:
+        if self._backlog_bytes > MAX_BACKLOG_BYTES:
+            self.end(
+                FatalError("this user's listeners cannot keep up with their channels; the connection ends", "54000")
+            )
+        elif not self.subscribers.keys().isdisjoint(batch.channels):
+            if not self._batches:
+                self._user.tasks.spawn(self._deliver())
+            self._batches.append(batch)
+            self._backlog_bytes += batch.size
+
+    def end(self, error: FatalError) -> None:
+        for subscriber in set[Subscriber]().union(*self.subscribers.values()):
+            subscriber.end(error)
+
+    async def _deliver(self) -> None:
+        while self._batches:
+            batch = self._batches[0]
+            for subscriber in set[Subscriber]().union(
+                *[self.subscribers[it] for it in self.subscribers.keys() & batch.channels]
+            ):
+                await self._user.tasks.take_turn()
+                subscriber.deliver(batch.messages)
+            self._backlog_bytes -= batch.size
+            self._batches.popleft()
+
+    async def _check_user(self) -> None:
+        """A listener sends no statements, before which its rights would be checked."""
+        try:
+            while self.subscribers:
+                await self._user.tasks.sleep(RECHECK_INTERVAL_S)
+                with suppress(StoreError):
+                    await self._user.check()
+        except FatalError as error:
+            self.end(error)
+
+
+class NotificationHub:
+    """Delivers notifications to a node's sessions. `system` acts for the store. The coroutines raise StoreError."""
+
+    def __init__(self, system: Requester) -> None:
+        self.system = system
+        self._by_user: dict[UserState, _UserSubscribers] = {}
+        self._has_table = False
+        self._feed_number = 0  # grows when the last listener has gone, which ends the task that follows the feed
+
+    async def create_table(self) -> None:
+        if not self._has_table:
+            try:
+                await self.system.submit(Request([Statement(CREATE_TABLE, is_internal=True)]))
+            except StoreError as error:  # its outcome is not that of the user's statement
+                raise Unavailable(f"the table of notifications was not created, so nothing happened: {error}") from None
+            self._has_table = True
+
+    async def now(self) -> int:
+        """Returns a timestamp above all commits so far."""
+        return (await self._changes("", "1", 0)).resolved
+
+    def add(self, channel: str, subscriber: Subscriber, since: int) -> None:
+        """The recipient gets at least the notifications that are committed after this call. `since` is from `now`."""
+        if not self._by_user:
+            self.system.tasks.spawn(self._follow(self._feed_number, str(since)))
+        if subscriber.user not in self._by_user:
+            self._by_user[subscriber.user] = _UserSubscribers(subscriber.user)
+        self._by_user[subscriber.user].subscribers.setdefault(channel, set()).add(subscriber)
+
+    def remove(self, channel: str, subscriber: Subscriber) -> None:
+        subscribers = self._by_user[subscriber.user].subscribers
+        subscribers[channel].remove(subscriber)
+        if not subscribers[channel]:
+            del subscribers[channel]
+        if not subscribers:
+            del self._by_user[subscriber.user]
+        if not self._by_user:
+            self._feed_number += 1
+
+    async def _changes(self, after: str, until: str, wait_ms: int) -> Changes:
+        page: Future[Changes | msgspec.Raw] = Future()
+        request = ChangesRequest(0, TABLE, after, until, PAGE_CHANGES, wait_ms, TIMEOUT_MS)
+        self.system.gateway.feeds.handle(request, page.resolve)
+        found = await page
+        return msgspec.msgpack.decode(found, type=Changes) if isinstance(found, msgspec.Raw) else found
+
+    async def _next_page(self, number: int, position: str, wait_ms: int) -> Changes | None:
+        """Outlasts an unavailable cluster. Returns None once nobody needs the feed with this number."""
+        while number == self._feed_number:
+            try:
+                page = await self._changes(position, "", wait_ms)
+                return page if number == self._feed_number else None
+            except StoreError as error:
+                if not error.info.retryable and number == self._feed_number:
+                    raise
+            await self.system.tasks.sleep(FEED_RETRY_S)
+        return None
+
+    async def _follow(self, number: int, position: str) -> None:
+        wait_ms = 0
+        try:
+            while (page := await self._next_page(number, position, wait_ms)) is not None:
+                position = page.position
+                wait_ms = 0 if page.has_more else FEED_WAIT_MS
+                channels = set[str]().union(*[each.subscribers for each in self._by_user.values()])
+                batch = _batch(page, channels)
+                for user_subscribers in list(self._by_user.values()):
+                    user_subscribers.add(batch)
+        except Exception as error:
+            if not isinstance(error, StoreError):
+                log.exception("the delivery of notifications ends because of a bug")
+            self._has_table = False
+            for user_subscribers in list(self._by_user.values()):
+                user_subscribers.end(FatalError(f"notifications may be lost, so the connection ends: {error}", "57P01"))
+
+
+class SessionNotifications:
+    """`pid` identifies the session as a sender. The coroutines raise StoreError."""
+
+    def __init__(
+        self,
+        user: UserState,
+        pid: int,
+        channel: Channel,
+        settings: SessionSettings,
+        transactions: Transactions,
+        hub: NotificationHub,
+    ) -> None:
+        self.user, self._pid, self._channel = user, pid, channel
+        self._settings, self._transactions, self._hub = settings, transactions, hub
+        self._since: dict[str, int] = {}  # the timestamp from which it listens, by channel
+        self._queue: list[EncodedNotification] = []
+        self._queued_bytes = self._action_bytes = self._delivered_ts = 0
+        self._delivered = user.tasks.new_wakeup()
+        self._is_idle = self._is_stopped = False
+        channel.on_drained = self._send_queued
+
+    @property
+    def channels(self) -> list[str]:
+        return list(self._since)
+
+    # -- commands
+
+    async def queue_action(self, command: str, channel: str, payload: str = "") -> None:
+        """Adds a command to the transaction. UNLISTEN takes "" for all channels."""
+        if command != UNLISTEN and not 0 < len(channel.encode()) <= NAME_BYTES:
+            raise sql_error("22023", "channel name too long" if channel else "channel name cannot be empty")
+        if len(payload.encode()) > PAYLOAD_BYTES:
+            raise sql_error("22023", "payload string too long")
+        if command == NOTIFY:
+            self._transactions.require_writer()
+        if command == NOTIFY and self._settings[guc.IDEMPOTENCY_KEY]:
+            raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to a transaction that notifies")
+        if command != UNLISTEN:
+            await self._hub.create_table()
+        actions = self._transactions.current_block().notify_actions
+        size = (actions[-1].size if actions else 0) + bytes_of(channel, payload)
+        check_size(size)
+        if command != UNLISTEN:
+            self.user.reserve(size - self._action_bytes)
+            self._action_bytes = size
+        actions.append(NotifyAction(command, channel, payload, size))
+
+    async def commit(self) -> bool:
+        """Commits the block together with its queued actions. Returns False if it had failed, and was rolled back
+        instead."""
+        transactions, block = self._transactions, self._transactions.current_block()
+        if block.is_failed or not block.notify_actions:
+            return await transactions.commit()
+        before = self._since
+        payloads = list(
+            dict.fromkeys([(each.channel, each.payload) for each in block.notify_actions if each.command == NOTIFY])
+        )
+        try:
+            after = await self._channels_after(block.notify_actions)
+            self._listen(before | after)  # it must not miss its own notifications, nor any if the commit fails
+            last = notify_statements(self._pid % SLOTS, self._pid, self._settings.context.database, payloads)
+            await self._commit_in_turn(block, last if payloads else [])
+        except StoreError:
+            self._listen(before)
+            transactions.roll_back()
+            raise
+        self._listen(after)
+        if any(channel in after for channel, _ in payloads):
+            await self._wait_for_own(block.commit_ts)
+        return True
+
+    async def _commit_in_turn(self, block: TransactionBlock, last: list[Statement]) -> None:
+        is_large = block.notify_actions[-1].size > SMALL_BYTES  # it delays the feed, which all users share
+        turn = self.user.notify_locks[block.txn is not None] if is_large else Semaphore()
+        await turn.acquire()
+        try:
+            await self._transactions.commit(last)
+        finally:
+            turn.release()
+
+    async def _wait_for_own(self, commit_ts: int) -> None:
+        """PostgreSQL delivers a session's own notifications before it is ready again."""
+        tasks = self.user.tasks
+        deadline = tasks.now() + SELF_NOTIFY_WAIT_S
+        while self._delivered_ts < commit_ts and tasks.now() < deadline:
+            self._delivered = tasks.new_wakeup()
+            await self._delivered.wait(deadline - tasks.now())
+
+    def end_block(self) -> None:
+        self.user.release(self._action_bytes)
+        self._action_bytes = 0
+
+    async def _channels_after(self, actions: list[NotifyAction]) -> dict[str, int]:
+        found, now = dict(self._since), 0
+        for command, channel, _, _ in actions:
+            if command == LISTEN:
+                now = now or await self._hub.now()
+                found[channel] = self._since.get(channel, now)
+            elif command == UNLISTEN and channel:
+                found.pop(channel, 0)
+            elif command == UNLISTEN:
+                found.clear()
+        if len(found) > MAX_CHANNELS:
+            raise TooLarge(f"a session listens on at most {MAX_CHANNELS} channels")
+        return found
+
+    def stop(self) -> None:
+        """Stops listening for good."""
+        self._is_stopped = True
+        self._listen({})
+        self.end_block()
+        self._take_queued()
+
+    def _listen(self, since: dict[str, int]) -> None:
+        since = {} if self._is_stopped else since
+        for channel in since.keys() - self._since.keys():
+            self._hub.add(channel, self, since[channel])
+        for channel in self._since.keys() - since.keys():
+            self._hub.remove(channel, self)
+        self.user.release(4 * ENTRY_BYTES * len(self._since))
+        self.user.hold(4 * ENTRY_BYTES * len(since))
+        self._since = since
+
+    # -- delivery
+
+    def set_idle(self, is_idle: bool) -> None:
+        """Says whether the session is between transactions, and waits for its client."""
+        self._is_idle = is_idle
+        self._send_queued()
+
+    def deliver(self, batch: list[EncodedNotification]) -> None:
+        since = self._since
+        local = [each for each in batch if each.database == self._settings.context.database]
+        matching = [each for each in local if each.commit_ts > since.get(each.channel, each.commit_ts)]
+        size, self._delivered_ts = size_of(matching), batch[-1].commit_ts
+        self._delivered.set()
+        self._queue += matching
+        self._queued_bytes += size
+        self.user.hold(size)
+        self._send_queued()
+        if self._queue and (self._queued_bytes > MAX_QUEUED_BYTES or self.user.memory_bytes > MAX_USER_MEMORY_BYTES):
+            message = "too many notifications are unread, or this user's other sessions have used up its memory"
+            self.end(FatalError(f"{message}; the connection ends", "54000"))
+
+    def _send_queued(self) -> None:
+        if self._queue and self._is_idle and self._channel.is_writable:
+            matching = [each.data for each in self._take_queued() if each.channel in self._since]
+            encoding = self._settings.encoding
+            self._channel.send_now(b"".join([messages.notification_in(encoding, each) for each in matching]))
+
+    def _take_queued(self) -> list[EncodedNotification]:
+        queue, self._queue = self._queue, []
+        self.user.release(self._queued_bytes)
+        self._queued_bytes = 0
+        return queue
+
+    def end(self, error: FatalError) -> None:
+        self._channel.send(messages.error_response(error.fields))
+        self._channel.close()
+        self.stop()

@@ -1,0 +1,213 @@
+"""Runs an implicit transaction again after a conflict, if it has needed an interactive transaction of the store.
+
+Its answers stay unsent until it has committed, and the messages of its pipeline or its COPY are kept.
+
+*Invariant*: a transaction runs again only if it certainly did not happen, and the client has seen none of its answers.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from tempfile import SpooledTemporaryFile
+
+from nodes.gateway.base.restarts import Reason, with_restarts
+from nodes.gateway.sessions.base.channel import Channel, OutputPosition
+from nodes.gateway.sessions.base.users import MAX_USER_MEMORY_BYTES, UserState
+from nodes.gateway.sessions.store.transactions import Transactions
+from nodes.pgwire.errors import (
+    DEADLOCK_DETECTED,
+    SERIALIZATION_FAILURE,
+    STATEMENT_TIMEOUT,
+    cancelled,
+    error_fields,
+)
+from nodes.pgwire.settings import SessionSettings
+from txstore.errors import StoreError
+
+MAX_MEMORY_BYTES = 1 << 20
+MAX_BUFFERED_BYTES = 32 << 20  # that one transaction keeps in memory
+MAX_SPOOLED_BYTES = 1 << 30  # of one user
+INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.002, 0.25
+_HEAD = struct.Struct(">cI")
+
+
+class Spool:
+    """Keeps a client's messages in memory or in a temporary file, so that a transaction can read them again.
+
+    After `rewind`, it is read like a Channel for as long as it `has_unread` messages. Only then may it grow.
+    """
+
+    def __init__(self) -> None:
+        self.size = 0
+        self._file = SpooledTemporaryFile(MAX_MEMORY_BYTES)  # noqa: SIM115
+        self._head = b""  # of the next unread message
+
+    def append(self, kind: bytes, body: bytes) -> None:
+        """Raises OSError, and so does `rewind`."""
+        self._file.writelines((_HEAD.pack(kind, len(body)), body))
+        self.size += _HEAD.size + len(body)
+
+    def rewind(self) -> None:
+        self._file.seek(0)
+        self._head = self._file.read(_HEAD.size)
+
+    def close(self) -> None:
+        with suppress(OSError):  # the disk is full
+            self._file.close()
+
+    @property
+    def has_unread(self) -> bool:
+        return bool(self._head)
+
+    async def next_type(self) -> bytes:
+        return self._head[:1]
+
+    async def is_sync_next(self) -> bool:
+        """The Sync that ends a transaction stays in the channel until the last attempt is over."""
+        return False
+
+    def message(self) -> tuple[bytes, bytes]:
+        kind, length = _HEAD.unpack(self._head)
+        body = self._file.read(length)
+        self._head = self._file.read(_HEAD.size)
+        return kind, body
+
+
+class AutoRetry:
+    """Retries the implicit transactions of one session."""
+
+    def __init__(
+        self, user: UserState, channel: Channel, settings: SessionSettings, transactions: Transactions
+    ) -> None:
+        self._user, self._channel, self._settings, self._transactions = user, channel, settings, transactions
+        self._start: OutputPosition | None = None  # where the answers begin; None if nothing can run again
+        self._bytes = self._saved_bytes = 0
+        self._lock_calls = 0  # these two are the session's counts before the attempt
+        self._txn_count = 0
+        self._deadline = 0.0
+        self._backoff_s = INITIAL_BACKOFF_S
+        self._is_copying = False
+        self._spool: Spool | None = None
+
+    @property
+    def can_retry(self) -> bool:
+        return self._start is not None
+
+    @property
+    def source(self) -> Channel | Spool:
+        """Returns what has the client's next message."""
+        return self._spool if self._spool is not None and self._spool.has_unread else self._channel
+
+    def disable(self) -> None:
+        """Makes the running attempt the last one."""
+        self._start = None
+
+    async def run(self, attempt: Callable[[], Awaitable[None]], saved_bytes: int = 0) -> None:
+        """`attempt` begins a transaction, and changes nothing in the session that would disturb the next attempt. It
+        keeps `saved_bytes` of memory for that."""
+        self._start = self._channel.position
+        self._saved_bytes = saved_bytes
+        self._lock_calls = self._transactions.locks.lasting_calls
+        self._txn_count = self._transactions.begun_count
+        self._deadline = 0.0
+        self._backoff_s = INITIAL_BACKOFF_S
+        try:
+            if saved_bytes:
+                self._update_memory_usage()
+            await with_restarts(attempt, self._prepare_restart)
+        finally:
+            self._start = None
+            self._is_copying = False
+            self._close_spool()
+        if self._bytes:
+            await self.yield_control()
+            self.release()
+
+    async def _prepare_restart(self, reason: Reason, failure: Exception) -> bool:
+        """Takes back the answers of an attempt that may run again."""
+        transactions = self._transactions
+        if not isinstance(failure, StoreError) or transactions.locks.lasting_calls != self._lock_calls:
+            return False
+        sqlstate = error_fields(failure)["C"]
+        may_recur = transactions.locks.outlast_transaction  # only the client can end a deadlock over those
+        is_conflict = sqlstate == SERIALIZATION_FAILURE or (sqlstate == DEADLOCK_DETECTED and not may_recur)
+        if not (is_conflict and transactions.begun_count > self._txn_count and self._rewind()):
+            return False
+        tasks = self._user.tasks
+        self._txn_count = transactions.begun_count
+        self._deadline = self._deadline or tasks.now() + self._settings.request_timeout_ms / 1000
+        if tasks.now() > self._deadline:
+            raise cancelled(STATEMENT_TIMEOUT)
+        transactions.roll_back()
+        transactions.interrupts.begin_request()
+        await transactions.interrupts.wait(tasks.timer(self._backoff_s))
+        self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
+        return True
+
+    def _rewind(self) -> bool:
+        """Returns whether the messages and the answers are back where the transaction began."""
+        if self._start is None:
+            return False
+        try:
+            if self._spool is not None:
+                self._spool.rewind()
+        except OSError:
+            return False
+        return self._channel.discard_after(self._start)
+
+    async def yield_control(self) -> None:
+        """Lets other users run. It flushes many answers, unless their transaction may run again."""
+        holds_back = False
+        if self._start is not None and (block := self._transactions.block) is not None and block.txn is not None:
+            self._update_memory_usage()
+            holds_back = self.can_retry
+        if self._channel.needs_flush and not holds_back:
+            await self._channel.flush()
+        await self._user.tasks.take_turn()
+
+    async def begin_copy(self, copy_in_response: bytes) -> None:
+        """Asks the client for the data of COPY, unless an earlier attempt has."""
+        if not self._is_copying:
+            self._channel.send(copy_in_response)
+            await self._channel.flush()
+            if self._start is not None:
+                self._start, self._is_copying = self._channel.position, True
+
+    def record(self, kind: bytes, body: bytes) -> None:
+        """Keeps a message from the channel for later attempts, as far as there is room."""
+        if self._start is None or self._user.spooled_bytes + len(body) > MAX_SPOOLED_BYTES:
+            self._start = None
+            return
+        spool = self._spool = self._spool or Spool()
+        before = spool.size
+        try:
+            spool.append(kind, body)
+        except OSError:
+            self.disable()
+        self._user.spooled_bytes += spool.size - before
+        self._update_memory_usage()
+
+    def _update_memory_usage(self) -> None:
+        """Leaves half of the user's memory to work that cannot do without it."""
+        spooled = 0 if self._spool is None else min(self._spool.size, MAX_MEMORY_BYTES)
+        size = self._saved_bytes + self._channel.unsent_memory + spooled
+        if size > MAX_BUFFERED_BYTES or self._user.memory_bytes + size - self._bytes > MAX_USER_MEMORY_BYTES // 2:
+            self.disable()
+        else:
+            self._count(size)
+
+    def _count(self, size: int) -> None:
+        self._user.hold(size - self._bytes)
+        self._bytes = size
+
+    def _close_spool(self) -> None:
+        if self._spool is not None:
+            self._user.spooled_bytes -= self._spool.size
+            self._spool.close()
+            self._spool = None
+
+    def release(self) -> None:
+        """The answers count for the user until this call, which follows their flush."""
+        self._count(0)

@@ -1,0 +1,452 @@
+"""Holds the state of one connection, and runs its statements, except for the utility statements (statements/)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from nodes.gateway.base.tasks import deadline_after
+from nodes.gateway.execution.statements import MAX_COMPUTED
+from nodes.gateway.sessions import databases, session_functions, session_views
+from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
+from nodes.gateway.sessions.base.users import SMALL_BYTES, MeteredDict, UserState
+from nodes.gateway.sessions.notifications import NOTIFY, NotificationHub, SessionNotifications
+from nodes.gateway.sessions.portals import Portal, PreparedStatement
+from nodes.gateway.sessions.retries import AutoRetry, Spool
+from nodes.gateway.sessions.session_functions import FunctionCall
+from nodes.gateway.sessions.store.result_sets import ResultSet, size_of_columns
+from nodes.gateway.sessions.store.runner import Params, StatementRunner
+from nodes.gateway.sessions.store.temporary import TempSchema
+from nodes.gateway.sessions.store.transactions import Transactions
+from nodes.gateway.sessions.store.user_types import UserTypeCache
+from nodes.gateway.sessions.timeouts import SessionTimeouts
+from nodes.pgwire import commands, messages, types
+from nodes.pgwire import settings as guc
+from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.conversions import SplitQuery, ValueTypes
+from nodes.pgwire.errors import FatalError, notice_fields, sql_error
+from nodes.pgwire.settings import SessionSettings, is_on
+from txstore.errors import NotSupported, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
+from txstore.protocol import effects
+from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.protocol.relay import SessionState, SignalBackend
+from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
+
+# A longer message ends the connection, so a row that is too big must fit.
+MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
+SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
+
+_SETTING = commands.split("SELECT current_setting($1, true)")[0]
+
+
+class SqlSession:
+    """Represents one session. `pid` is what clients take for the id of a server process. The methods raise
+    StoreError."""
+
+    def __init__(
+        self, user: UserState, pid: int, channel: Channel, hub: NotificationHub, database: DatabaseInfo
+    ) -> None:
+        self.user = user
+        self.pid = pid
+        self.channel = channel
+        self.gateway = hub.system.gateway
+        self.settings = SessionSettings(user.account.role_name, pid, database)
+        self.transactions = Transactions(self.gateway, user, self.settings, channel, self._on_lock_lost)
+        on_lost = partial(self.terminate, "the temporary tables are lost, because their lease could not be renewed")
+        temp_schema = TempSchema(self.settings, hub.system, on_lost)
+        self.runner = StatementRunner(self.transactions, temp_schema, self.warn, self._apply)
+        self.timeouts = SessionTimeouts(user.tasks.env, self.settings, self.terminate)
+        self.retries = AutoRetry(user, channel, self.settings, self.transactions)
+        self.notifications = SessionNotifications(user, pid, channel, self.settings, self.transactions, hub)
+        self.statements: MeteredDict[PreparedStatement] = MeteredDict(user)
+        self.portals: MeteredDict[Portal] = MeteredDict(user)
+        self.user_types = UserTypeCache(user, self.runner)
+        self._message_bytes = 0
+        self._changed_at_ms = user.tasks.scheduler.now_ms
+        self._is_active = False
+        self._current_sql = ""
+
+    def start(self, database: DatabaseInfo, settings: dict[str, str]) -> None:
+        """Applies the defaults and the client's `settings`. As in PostgreSQL, a default of the database that is not
+        valid only causes a warning."""
+        account = self.user.account
+        for name, value in database.settings.items():
+            try:
+                self.settings.set_initial(name, value)
+            except StoreError as error:
+                self.warn("WARNING", error.info.sqlstate, str(error))
+        for name, value in [*account.settings, *settings.items()]:
+            self.settings.set_initial(name, value)
+        if account.granted or not account.may_write or self.settings.context.role:
+            self._authorize()
+
+    async def check_role(self) -> None:
+        await self.transactions.current_catalog()
+        self._authorize()
+
+    def _authorize(self) -> None:
+        """Raises BadRequest unless the user may connect, and have the session's role."""
+        statement = Statement("", context=self.settings.context)
+        self.gateway.statements.authorizer.assign_roles([statement], self.user.account.id)
+
+    def mark_active(self, command: SqlCommand) -> None:
+        self._is_active = True
+        self._changed_at_ms = self.user.tasks.scheduler.now_ms
+        may_have_password = command.kind == UTILITY and command.manages_roles
+        self._current_sql = command.tag if may_have_password else command.sql[:SHOWN_CHARACTERS]
+
+    def mark_idle(self) -> None:
+        block = self.transactions.block
+        self._is_active = False
+        self._changed_at_ms = self.user.tasks.scheduler.now_ms
+        self.channel.mark_idle("" if block is None or block.txn is None else block.txn.id)
+        if block is None:
+            self._current_sql = ""
+
+    def state(self) -> SessionState:
+        """Describes it for the admin."""
+        block = self.transactions.block
+        idle = (
+            "idle" if block is None else "idle in transaction (aborted)" if block.is_failed else "idle in transaction"
+        )
+        return SessionState(
+            state="active" if self._is_active else idle,
+            state_ms=self.user.tasks.env.monotonic_ms() - self._changed_at_ms,
+            application=self.settings["application_name"][:64],
+            statement=self._current_sql,
+            transaction=block.txn.id if block and block.txn else self.channel.txn,
+        )
+
+    async def close(self) -> None:
+        self.transactions.roll_back()
+        self.transactions.interrupts.stop_timer()
+        self._release_message()
+        self.retries.release()
+        self.timeouts.stop()
+        self.notifications.stop()
+        self.statements.clear()
+        self.portals.clear()
+        self.user_types.clear()
+        for is_xact in (True, False):
+            await self.transactions.locks.release(is_xact)
+        await self.runner.temp_schema.discard()
+
+    def warn(self, severity: str, sqlstate: str, message: str, **details: str) -> None:
+        if severity == "INFO" or self.settings.wants(severity):
+            self.channel.send(
+                messages.notice_response(notice_fields(severity, sqlstate, message, details), self.settings.encoding)
+            )
+
+    async def _apply(self, effect: effects.Effect) -> None:
+        """Carries out a statement's call of pg_notify or set_config."""
+        if effect.kind == effects.NOTIFY:
+            await self.notifications.queue_action(NOTIFY, effect.name, effect.value or "")
+        else:
+            self.set(effect.name, effect.value, effect.kind == effects.SET_LOCAL)
+
+    def start_timeouts(self) -> None:
+        """Call it when a statement begins."""
+        self.timeouts.on_statement()
+        self.transactions.interrupts.start_clock()
+
+    def _on_lock_lost(self) -> None:
+        """In PostgreSQL, a session loses its advisory locks only together with its connection."""
+        self.terminate("an advisory lock is lost, because its lease could not be renewed")
+
+    def cancel(self) -> None:
+        """Cancels the statement that is running, if there is one."""
+        self.transactions.interrupts.interrupt()
+
+    def terminate(self, reason: str, sqlstate: str = "57P01") -> None:
+        """Rolls back and ends the connection. The client first learns the outcome of a commit that is under way."""
+        message = f"{reason}; the connection ends, and the outcome of a commit that has got no answer is unknown"
+        self.channel.request_termination(messages.error_response(FatalError(message, sqlstate).fields))
+        self.transactions.interrupts.abandon()
+
+    async def message(self) -> tuple[bytes, bytes]:
+        """Returns the client's next message. A long one counts against the user's memory until the next call."""
+        self._release_message()
+        source = self.retries.source
+        if isinstance(source, Spool):
+            await self.retries.yield_control()
+            return source.message()
+        if source.has(HEADER_BYTES):
+            await self.retries.yield_control()
+        else:
+            await source.fill(HEADER_BYTES)
+        length = source.length_at(0)
+        if not 4 <= length <= MAX_FRONTEND_MESSAGE_BYTES:
+            raise FatalError(f"invalid message length {length}: at most {MAX_FRONTEND_MESSAGE_BYTES} bytes are allowed")
+        if length > SMALL_BYTES:
+            self._reserve_message(2 * length)
+        if not source.has(1 + length):
+            await source.fill(1 + length)
+        kind, body = source.take(length)
+        self.retries.record(kind, body)
+        if source.needs_flush:
+            await self.retries.yield_control()
+        return kind, body
+
+    def _reserve_message(self, size: int) -> None:
+        try:
+            self.user.reserve(size)
+        except TooManyRequests as error:
+            raise FatalError(str(error), error.sqlstate) from None
+        self._message_bytes = size
+
+    def _release_message(self) -> None:
+        self.user.release(self._message_bytes)
+        self._message_bytes = 0
+
+    async def execute(self, portal: Portal) -> ResultSet:
+        """Runs the portal's statement."""
+        statement = portal.statement
+        command = statement.query
+        if command.kind == DDL:
+            self.user_types.clear()
+        params: Params = portal.params[: command.count]  # a client may declare more parameters than the text has
+        if calls := session_functions.parse_calls(command, params, self.pid):
+            rows = await _call_functions(self, calls)
+        elif command.kind == DDL and command.tag.endswith(" DATABASE"):
+            in_store = partial(self.runner.run, command, params, portal.is_autocommit)
+            rows = await databases.run(self.transactions, command, in_store, self.warn)
+        else:
+            if command.reads_session_views:
+                command, params = session_views.rewrite(command, params, self.portals, self.statements)
+            rows = await self.runner.run(command, params, portal.is_autocommit)
+        if statement.is_described and _oids(rows.columns) != _oids(statement.columns):
+            raise NotSupported("cached plan must not change result type", detail={"routine": "RevalidateCachedQuery"})
+        return rows
+
+    async def value_types(self, oids: list[int]) -> ValueTypes:
+        """Returns what converts the values of these types from and to the binary format."""
+        is_built_in = not oids or max(oids) < FIRST_TYPE_ID
+        return ValueTypes(oids, self.settings.encoding, {} if is_built_in else await self.user_types.with_parts(oids))
+
+    async def convert(self, work: Any) -> Any:
+        """Runs one of nodes/pgwire/conversions.py."""
+        if work.size < MAX_COMPUTED:
+            return work.run()
+        self.transactions.interrupts.begin_request()
+        deadline = deadline_after(self.gateway.host.now, self.settings.timeout_ms)
+        converted = self.gateway.statements.in_worker(work, self.user.account.id, deadline)
+        return await self.transactions.interrupts.wait(converted, converted.cancel)
+
+    async def split(self, text: str) -> tuple[SqlCommand, ...]:
+        if (known := commands.cached(text)) is not None:
+            return known
+        found: tuple[SqlCommand, ...] = await self.convert(SplitQuery(text))
+        commands.remember(text, found)
+        return found
+
+    async def send_part(self, rows: ResultSet, data: bytes) -> None:
+        """Sends some encoded rows. Both forms count for the user until the client reads."""
+        self.channel.send(data)
+        if self.channel.needs_flush or not rows.is_exhausted:
+            with self.user.holding(rows.size + 2 * len(data)):  # the channel's buffer has a copy
+                await self.retries.yield_control()
+        if rows.is_cancellable and not rows.is_exhausted:
+            self.transactions.interrupts.check_for_interrupts()
+
+    async def describe(self, statement: PreparedStatement) -> None:
+        """Finds the columns of a statement, and the types of its parameters."""
+        command, inferred = statement.command, list[int]()
+        if command is None or (command.kind == DDL and not command.count):
+            statement.columns = None
+        elif calls := session_functions.parse_calls(command, [""] * command.count, self.pid):
+            statement.columns = [each.column for each in calls]
+        else:
+            result = await self.runner.describe(command)
+            statement.columns = result.columns if result.columns or command.tag == "SELECT" else None
+            inferred = types.of_parameters(result)
+            if not statement.is_described:
+                statement.memory = self.user.hold_while_referenced(size_of_columns(result.columns))
+        statement.infer(inferred)
+
+    def check_not_failed(self, command: SqlCommand) -> None:
+        block = self.transactions.block
+        if (
+            block is not None
+            and block.is_failed
+            and not (command.tokens and command.tokens[0].text in TRANSACTION_ENDS)
+        ):
+            raise sql_error("25P02", "current transaction is aborted, commands ignored until end of transaction block")
+
+    async def end_block(self, commits: bool) -> bool:
+        """Returns whether it has committed. Cursors end too, unless they are held."""
+        is_committed = commits and self.transactions.block is None  # its only statement has committed by itself
+        failure: StoreError | None = None
+        if not commits:
+            self.transactions.roll_back()
+        elif not is_committed:
+            try:
+                await self.runner.fire_triggers()
+                is_committed = await self.notifications.commit()
+            except StoreError as error:
+                failure = error
+        if is_committed or not self.retries.can_retry:  # all attempts share the time of the transaction
+            self.timeouts.stop()
+        self.notifications.end_block()
+        for name, portal in self.portals.items():
+            if not portal.is_holdable or (portal.is_uncommitted and not is_committed):
+                self.portals.drop(name)
+            portal.is_uncommitted = False
+        if self.transactions.locks.is_in_use:
+            await self.transactions.locks.release(is_xact=True)
+        if failure is not None:
+            raise failure
+        return is_committed
+
+    async def roll_back_to(self, name: str) -> None:
+        since = await self.transactions.roll_back_to(name)
+        for each, portal in self.portals.items():
+            if portal.created_at > since:
+                self.portals.drop(each)
+
+    def checkpoint(self) -> tuple[Callable[[], None], int]:
+        """Returns a function that brings back the present statements and portals, and the memory that it keeps."""
+        statements, portals = self.statements.saved(), self.portals.saved()
+
+        def restore() -> None:
+            self.statements.restore(statements)
+            self.portals.restore(portals)
+            for portal, _ in portals.values():
+                if not portal.is_holdable:  # no transaction had begun, so it had not run
+                    portal.rows, portal.is_uncommitted = None, True
+
+        return restore, sum([size for _, size in (*statements.values(), *portals.values())])
+
+    def statement(self, name: str) -> PreparedStatement:
+        if (found := self.statements.get(name)) is None:
+            raise sql_error("26000", f'prepared statement "{name:.80}" does not exist')
+        return found
+
+    def portal(self, name: str) -> Portal:
+        if (found := self.portals.get(name)) is None:
+            raise sql_error("34000", f'portal "{name:.80}" does not exist')
+        return found
+
+    async def retain_portal(self, name: str, portal: Portal) -> None:
+        """Keeps a portal whose rows the client will fetch later."""
+        self.portals.put(name, portal, portal.size)
+        if (rows := portal.rows) is None:
+            return
+        rows.on_page = partial(self._update_portal_size, name)
+        portal.write_count = self.transactions.write_count
+        if rows.tag == "FETCH" or rows.can_scroll:
+            try:
+                await rows.load()
+            except StoreError:
+                self.portals.drop(name)
+                raise
+
+    def _update_portal_size(self, name: str) -> None:
+        if (portal := self.portals.get(name)) is not None:
+            self.portals.put(name, portal, portal.size)
+
+    def set(self, name: str, value: str | None, is_local: bool) -> None:
+        self.transactions.current_block()
+        if value is None and name in ("transaction_isolation", "transaction_read_only", "transaction_deferrable"):
+            raise NotSupported(f'parameter "{name}" cannot be reset')
+        if name == "transaction_read_only":
+            self.transactions.set_read_only(guc.is_on(name, value or "off"))
+            return
+        if name == guc.ISOLATION:
+            self.transactions.set_isolation(guc.validate(name, value or "", self.settings))
+            return
+        if name == "session_authorization":
+            if value not in (None, self.settings[name]):
+                raise NotSupported("SET SESSION AUTHORIZATION to another user: connect as that user")
+            return
+        self.settings.set(name, value, is_local or name == guc.DEFERRABLE)
+        if name in (guc.AS_OF, guc.STALENESS, guc.SHARD) and self.settings[name] not in ("", "0"):
+            self.transactions.use_historical_snapshot()
+
+    async def show(self, name: str, is_optional: bool = False) -> str | None:
+        if name == "transaction_read_only":
+            return "on" if self.transactions.current_block().is_read_only else "off"
+        if name == guc.ISOLATION:
+            return self.transactions.isolation
+        if name == "all":
+            raise NotSupported("SHOW ALL: read pg_settings")
+        if name == "txstore.transaction":
+            block = self.transactions.block
+            return "" if block is None or block.txn is None else block.txn.id
+        if name == "txstore.snapshot":
+            return str(await self.runner.snapshot())
+        if name == "txstore.shards":
+            return ",".join(self.gateway.host.shards.names)
+        if name in self.settings:
+            return self.settings[name]
+        value = await self.runner.evaluate(_SETTING, [name])
+        if value is None and not is_optional:
+            raise sql_error("42704", f'unrecognized configuration parameter "{name:.80}"')
+        return value
+
+
+def _oids(columns: list[Column] | None) -> list[int]:
+    return [types.oid_of(each) for each in columns or ()]
+
+
+async def _call_functions(session: SqlSession, calls: list[FunctionCall]) -> ResultSet:
+    if any(each.function == "pg_listening_channels" for each in calls):
+        if len(calls) > 1:
+            raise NotSupported("pg_listening_channels beside other columns")
+        channels = [[each] for each in session.notifications.channels]
+        return ResultSet("SELECT", Result([calls[0].column], channels), is_counted=True)
+    values = [await _call_function(session, each.function, each.arguments) for each in calls]
+    return ResultSet("SELECT", Result([each.column for each in calls], [values]), is_counted=True)
+
+
+async def _call_function(session: SqlSession, function: str, arguments: list[str | None]) -> str | None:
+    match function, arguments:
+        case "set_config", [str(name), value, is_local]:
+            session.set(name.lower(), value, is_on("is_local", is_local or "off"))
+            if name.lower() == "role":
+                await session.check_role()
+            return await session.show(name.lower())
+        case "current_setting", [str(name), *missing_ok]:
+            return await session.show(name.lower(), is_optional=missing_ok in (["true"], ["t"]))
+        case "txstore.fate", [str(id)]:
+            return await _state_of(session, id, fence=False)
+        case "txstore.fence", [str(id)]:
+            session.transactions.require_writer()
+            return await _state_of(session, id, fence=True)
+        case "pg_cancel_backend" | "pg_terminate_backend", [pid]:
+            return await _signal_backend(session, pid or "", terminates=function == "pg_terminate_backend")
+        case "pg_advisory_unlock_all", []:
+            await session.transactions.locks.release(is_xact=False)
+            return ""
+    server_values = {
+        "current_user": session.settings.current_user,
+        "session_user": session.user.account.role_name,
+        "current_database": session.settings.context.database,
+    }
+    return str(session.pid) if function == "pg_backend_pid" else server_values.get(function)
+
+
+async def _state_of(session: SqlSession, id: str, fence: bool) -> str:
+    """Does not raise Unavailable, whose "did not happen" could be mistaken for the state."""
+    try:
+        return (await session.transactions.requester.status(id[:200], fence)).state
+    except Unavailable as error:
+        message = "the fence was not confirmed" if fence else "the status could not be learnt; ask again"
+        raise OutcomeUnknown(f"{message}: {error}", transaction=id[:200], retryable=True) from None
+
+
+async def _signal_backend(session: SqlSession, pid: str, terminates: bool) -> str:
+    """Cancels the statement of a session, or ends that session. Returns whether it exists. An administrator reaches the
+    sessions of all users. This needs no worker, which that session may keep busy."""
+    number = int(pid) if pid.isdecimal() and len(pid) <= 10 else 0
+    await session.user.check_now()
+    account = session.user.account
+    is_administrator = account.is_superuser and not session.settings.context.role
+    is_found = await session.user.link.call(SignalBackend(number, terminates, account.id, is_administrator))
+    if not is_found:
+        reason = "is not a PostgreSQL backend process" if is_administrator else "is none of your sessions"
+        session.warn("WARNING", "01000", f"PID {number} {reason}")
+    session.channel.check_termination()
+    session.transactions.interrupts.check_for_interrupts()
+    return "t" if is_found else "f"

@@ -1,0 +1,1 @@
+"""Runs utility statements, which need no plan: transaction control, SET, cursors and COPY."""

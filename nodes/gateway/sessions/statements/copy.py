@@ -1,0 +1,360 @@
+"""Runs COPY. Rows from the client become INSERTs of one transaction, and rows for the client come from a SELECT."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, nullcontext
+from sys import getsizeof
+from typing import NamedTuple
+
+import msgspec
+
+from nodes.gateway.sessions.session import SqlSession
+from nodes.gateway.sessions.store.result_sets import CELL_BYTES, size_of
+from nodes.pgwire import encodings, messages, types
+from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.conversions import (
+    BATCH_BYTES,
+    CELL_WORK,
+    CopyBatch,
+    CopyLayout,
+    CopyProgress,
+    ReadCopyData,
+    WriteCopyData,
+)
+from nodes.pgwire.copy_formats import (
+    MALFORMED,
+    CopyOptions,
+)
+from nodes.pgwire.errors import FatalError, sql_error
+from nodes.pgwire.messages import Row
+from nodes.pgwire.tokens import TokenStream
+from txstore.errors import NotSupported, StoreError
+from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
+from txstore.protocol.limits import MAX_MESSAGE_BYTES
+from txstore.protocol.requests import FIRST_TYPE_ID
+
+MAX_UNSTAGED_BYTES = 16 << 20
+MAX_NAME_CHARACTERS = 200
+
+_STAGED = 'pg_temp."rows of COPY"'
+_NO_RETURNING = "COPY of a statement without RETURNING"
+_EXTRA_DATA = "extra data after last expected column"
+_INVALID_OPTIONS = {"text": ("quote", "escape"), "binary": ("quote", "escape", "delimiter", "null", "header")}
+_BOOLEANS = {"on": True, "true": True, "1": True, "off": False, "false": False, "0": False}
+_NOT_TABLES = {"v": "view", "S": "sequence"}
+_COLUMNS = """SELECT attname::text, quote_ident(attname), coalesce(format_type(pg_basetype(e.oid), -1) || '[]',
+    format_type(pg_basetype(atttypid), -1)), pg_basetype(atttypid)::bigint, attgenerated::text,
+    (SELECT relkind::text FROM pg_class WHERE oid = attrelid),
+    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 7 IN (4, 5, 6)
+        AND tgenabled IN ('O', 'A') AND NOT tgisinternal),
+    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid = attrelid AND tgtype & 68 = 68)
+FROM pg_attribute LEFT JOIN pg_type AS e ON e.typarray = pg_basetype(atttypid)
+WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+
+
+class CopyColumn(NamedTuple):
+    """Describes a column. Its `type` has no length and is no domain, because a cast would cut a long value."""
+
+    name: str
+    sql: str
+    type: str
+    oid: str
+    generated: str  # how it is generated, or ""
+    relkind: str  # of its relation
+    trigger: str | None  # one of its relation that may fire at the beginning or the end of an INSERT
+    instead_trigger: str | None  # one that fires INSTEAD OF an INSERT
+
+
+async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
+    """Returns the number of rows."""
+    start, query, table, names = tokens.at, None, "", list[str]()
+    if tokens.take("("):
+        tokens.skip_parentheses()
+        if (query := tokens.command.part(start + 1, tokens.at - 1)).kind in (UTILITY, DDL):
+            raise sql_error("42601", "COPY needs a query in its parentheses")
+    else:
+        while tokens.name() and tokens.take("."):
+            pass
+        if len(table := tokens.text_since(start)) > MAX_NAME_CHARACTERS:
+            raise sql_error("42622", "the name of the table is too long")
+        while tokens.take(",") if names else tokens.take("("):
+            names.append(tokens.name())
+        if names:
+            tokens.expect(")")
+    direction = tokens.take("to stdout", "from stdin") if query is None else tokens.take("to stdout")
+    if not direction:
+        raise NotSupported("COPY with a file or a program of the server: use STDIN, STDOUT, or psql's \\copy")
+    options = _options(tokens, CopyOptions(session.settings.encoding))
+    if options.freezes and direction == "to stdout":
+        raise sql_error("22023", "COPY FREEZE cannot be used with COPY TO")
+    if query is not None:
+        return await _copy_out(session, query, options, is_autocommit)
+    if direction == "to stdout" and is_autocommit and not session.transactions.has_begun:
+        session.transactions.set_read_only(True)  # the columns and the rows come from one snapshot
+    targets = await _targets(session, table, names)
+    fills_view = direction == "from stdin" and targets and targets[0].instead_trigger
+    if targets and not fills_view and (kind := _NOT_TABLES.get(targets[0].relkind)):
+        if direction == "from stdin":
+            raise sql_error("42809", f'cannot copy to {kind} "{table}"')
+        raise sql_error("42809", f'cannot copy from {kind} "{table}"', "Try the COPY (SELECT ...) TO variant.")
+    if direction == "from stdin":
+        return await _copy_in(session, table, targets, options)
+    query = await _parse(session, f"SELECT {', '.join(each.sql for each in targets)} FROM {table}")
+    return await _copy_out(session, query, options, is_autocommit)
+
+
+async def _parse(session: SqlSession, sql: str) -> SqlCommand:
+    return (await session.split(sql))[0].replace(may_read_catalogs=False)
+
+
+def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
+    """Reads the options in parentheses, or in the old form without them."""
+    escape, seen = None, set[str]()
+    tokens.take("with")
+    has_parens = tokens.take("(")
+    while tokens.peek() not in ("", ")"):
+        if (name := tokens.name()) in seen:
+            raise sql_error("42601", "conflicting or redundant options")
+        if name.startswith("force"):
+            raise NotSupported(f"the option {name.upper()} of COPY")
+        seen.add(name)
+        tokens.take("as")
+        is_bare = tokens.peek() in (",", ")") if has_parens else name in ("csv", "binary", "header", "freeze")
+        value = "on" if is_bare else tokens.value() or ""
+        if name in ("csv", "binary") or (name == "format" and value.lower() in ("text", "csv", "binary")):
+            options.format = value.lower() if name == "format" else name
+        elif (
+            name in ("delimiter", "quote") and len(value.encode()) == 1 and not re.fullmatch(r"[\r\n\\.a-zN0-9]", value)
+        ):
+            setattr(options, name, value)
+        elif name == "null" and len(value) <= MAX_NAME_CHARACTERS:
+            options.null = value
+        elif name == "header" and value.lower() in _BOOLEANS:
+            options.has_header = _BOOLEANS[value.lower()]
+        elif name == "escape":
+            escape = value
+        elif name == "encoding":
+            options.encoding = encodings.ENCODINGS[encodings.canonical(value)]
+        elif name == "freeze":
+            if value.lower() not in _BOOLEANS:
+                raise sql_error("42601", "freeze requires a Boolean value")
+            options.freezes = _BOOLEANS[value.lower()]
+        else:
+            raise NotSupported(f"the option {name.upper()} {value!r:.40} of COPY")
+        tokens.take(",")
+    if has_parens:
+        tokens.expect(")")
+    tokens.end()
+    for name in _INVALID_OPTIONS.get(options.format, ()):
+        if name in seen and (name != "header" or options.has_header):
+            raise NotSupported(f"the option {name.upper()} of COPY in the {options.format} format")
+    if escape not in (None, options.quote) or options.quote == (options.delimiter or ","):
+        raise NotSupported("COPY with an ESCAPE that differs from QUOTE, or with a QUOTE that is the delimiter")
+    return options
+
+
+async def _layout(session: SqlSession, options: CopyOptions, oids: list[int]) -> CopyLayout:
+    return CopyLayout(
+        options, await session.value_types(oids if options.format == "binary" else [types.TEXT] * len(oids))
+    )
+
+
+async def _targets(session: SqlSession, table: str, names: list[str]) -> list[CopyColumn]:
+    rows = await session.runner.run((await session.split(_COLUMNS))[0], [table], is_autocommit=True)
+    columns = {column.name: column for column in map(CopyColumn._make, await rows.all_rows())}
+    if unknown := [name for name in names if name not in columns]:
+        raise sql_error("42703", f'column "{unknown[0]}" of relation "{table}" does not exist')
+    if generated := [name for name in names if columns[name].generated]:
+        raise sql_error("42P10", f'column "{generated[0]}" is a generated column')
+    if len(set(names)) < len(names):
+        raise sql_error("42701", "a column is specified more than once")
+    return [columns[name] for name in names or columns if not columns[name].generated]
+
+
+async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions, is_autocommit: bool) -> int:
+    if query.kind == WRITE and not query.returns_rows:  # it must not even advance a sequence
+        raise NotSupported(_NO_RETURNING)
+    rows = await session.runner.run(query, [], is_autocommit and query.kind == READ)
+    channel, count = session.channel, 0
+    if rows.columns is None:
+        raise NotSupported(_NO_RETURNING)
+    layout = await _layout(session, options, [types.oid_of(each) for each in rows.columns])
+    format = layout.format()
+    channel.send(messages.copy_response(b"H", options.format == "binary", len(rows.columns)))
+    if options.has_header:
+        channel.send(messages.framed(b"d", format.write([each.name for each in rows.columns])))
+    start = format.start
+    while not rows.is_exhausted:
+        batch = await rows.next_batch()
+        with session.user.holding(rows.size):
+            data = await session.convert(WriteCopyData(layout, start, batch, size_of(batch, CELL_WORK)))
+        await session.send_part(rows, data)
+        count += len(batch)
+        start = b"" if count else format.start
+    channel.send((messages.framed(b"d", start + format.finish) if format.finish else b"") + messages.COPY_DONE)
+    return count
+
+
+async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], options: CopyOptions) -> int:
+    transactions = session.transactions
+    names = f"({', '.join(each.sql for each in targets)})" if targets else ""
+    head = f"INSERT INTO {table} {names} OVERRIDING SYSTEM VALUE"
+    insert = await _parse(session, f"{head} {_converted(targets)}")
+    transactions.check_writable(insert)
+    if options.freezes and not transactions.current_block().has_changed_schema:
+        reason = "the table was not created or truncated in the current subtransaction"
+        raise sql_error("55000", f"cannot perform COPY FREEZE because {reason}")
+    oids = [oid if oid >= FIRST_TYPE_ID or types.cast_to(oid) else types.TEXT for oid in (int(t.oid) for t in targets)]
+    layout = await _layout(session, options, oids)
+    start = CopyProgress(layout.format().expects_header)
+    await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
+    batches, count = _batches(session, layout, start, table, targets), 0
+    if targets and targets[0].trigger:
+        return await _insert_at_once(session, batches, head, table, targets)
+    async for batch, where in batches:
+        with session.user.holding(BATCH_BYTES + len(batch.json)):
+            inserted = await _insert(session, insert, [batch.json], where)
+        count += batch.count if _counts_skipped_rows(targets) else inserted
+    return count
+
+
+def _counts_skipped_rows(targets: list[CopyColumn]) -> bool:
+    """Unlike INSERT, COPY ignores what the trigger of a view returns."""
+    return bool(targets and targets[0].instead_trigger)
+
+
+async def _insert_at_once(
+    session: SqlSession, batches: AsyncIterator[tuple[CopyBatch, str]], head: str, table: str, targets: list[CopyColumn]
+) -> int:
+    """A statement trigger must fire exactly once, and an AFTER trigger must see all rows. So one INSERT gets them all.
+    Batches that do not fit into memory wait in a temporary table, as one row each."""
+    where = f"COPY {table}"
+    waiting, total, staged = list[str](), 0, 0
+    received = 0
+    with ExitStack() as reservations:
+        fault = None
+        try:
+            async for batch, _ in batches:
+                waiting.append(batch.json)
+                received += batch.count
+                total += (size := getsizeof(batch.json) + CELL_BYTES * (len(targets) + 1) * batch.count)
+                reservations.enter_context(session.user.reserving(size))
+                if total > MAX_UNSTAGED_BYTES:
+                    staged = await _stage(session, waiting, staged)
+                    reservations.close()
+        except StoreError as error:
+            if not error.info.sqlstate.startswith("22") or not total:
+                raise
+            fault = error  # the rows before it may have an earlier one
+        query, params = _converted(targets), [f"[{','.join([each[1:-1] for each in waiting])}]"]
+        if staged:
+            query, params = _converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, "), []
+        with session.settings.without_default_timeout() if total > BATCH_BYTES else nullcontext():
+            count = await _insert(session, await _parse(session, f"{head} {query}"), params, where)
+    if fault is not None:
+        raise fault
+    if staged:
+        await session.runner.run(await _parse(session, f"DROP TABLE {_STAGED}"), [], is_autocommit=False)
+    return received if _counts_skipped_rows(targets) else count
+
+
+async def _stage(session: SqlSession, waiting: list[str], staged: int) -> int:
+    """Moves batches to the temporary table, and returns how many it has then."""
+    if not staged:
+        create = await _parse(session, f"CREATE TEMPORARY TABLE {_STAGED} (number int PRIMARY KEY, batch text)")
+        await session.runner.run(create, [], is_autocommit=False)
+    while waiting:
+        staged += 1
+        insert = await _parse(session, f"INSERT INTO {_STAGED} VALUES ($1, $2)")
+        await session.runner.run(insert, [str(staged), waiting.pop(0)], is_autocommit=False)
+    return staged
+
+
+async def _insert(session: SqlSession, insert: SqlCommand, params: list[str], where: str) -> int:
+    """Returns the number of rows that no trigger has left out."""
+    try:
+        return int((await session.runner.run(insert, [*params], is_autocommit=False)).tag.split()[-1])
+    except StoreError as error:
+        raise _with_context(error, where) from None
+
+
+def _converted(targets: list[CopyColumn], batch: str = "$1::text", source: str = "") -> str:
+    """Returns a query that converts the rows in its parameter, or in each `batch` of a `source`."""
+    values = ", ".join(f"(r ->> {at})::{each.type}" for at, each in enumerate(targets))
+    return f"SELECT {values} FROM {source}jsonb_array_elements({batch}::jsonb) AS r"
+
+
+async def _width_error(session: SqlSession, row: Row, targets: list[CopyColumn]) -> StoreError:
+    """As in PostgreSQL, a value that is not of its type is reported before a missing one."""
+    if len(row) > len(targets):
+        return sql_error(MALFORMED, _EXTRA_DATA)
+    try:
+        await session.runner.evaluate(
+            await _parse(session, f"SELECT count(c) FROM ({_converted(targets)}) AS c"),
+            [msgspec.json.encode([row]).decode()],
+        )
+    except StoreError as error:
+        return error
+    return sql_error(MALFORMED, f'missing data for column "{targets[len(row)].name}"')
+
+
+def _with_context(error: StoreError, where: str) -> StoreError:
+    error.info.detail = {name: value for name, value in error.info.detail.items() if name != "position"}
+    error.info.detail["where"] = where
+    return error
+
+
+async def _batches(
+    session: SqlSession, layout: CopyLayout, progress: CopyProgress, table: str, targets: list[CopyColumn]
+) -> AsyncIterator[tuple[CopyBatch, str]]:
+    """Yields each batch with the context for its errors. While it waits for the client, it keeps only an unfinished
+    one."""
+    data = bytearray()
+    pieces: list[memoryview] = []
+    count = 0
+    is_last = False
+    while not is_last:
+        # An unfinished row is scanned again each time.
+        wanted_bytes = min(progress.rest + max(BATCH_BYTES, progress.rest // 4), MAX_MESSAGE_BYTES + 1)
+        is_last = await _read_data(session, data, pieces, wanted_bytes)
+        await session.user.check()
+        with session.user.holding(2 * len(data)):
+            progress = await session.convert(ReadCopyData(layout, progress, bytes(data), is_last))
+        del data[: len(data) - progress.rest]
+        while progress.batches:
+            first = count + 1
+            count += progress.batches[0].count
+            yield progress.batches.pop(0), f"COPY {table}, in rows {first} to {count}"
+        if progress.malformed is not None:
+            error = await _width_error(session, progress.malformed, targets)
+            raise _with_context(error, f"COPY {table}, row {count + 1}")
+
+
+async def _read_data(session: SqlSession, data: bytearray, pieces: list[memoryview], wanted_bytes: int) -> bool:
+    """Adds to `data`, and keeps the rest of a long message in `pieces`. Returns whether the client has sent all."""
+    while len(data) < wanted_bytes:
+        if not pieces:
+            with session.user.reserving(len(data)):
+                pieces += await _read_chunks(session)
+        elif pieces[-1]:
+            data += pieces.pop()
+        else:
+            return True
+    return False
+
+
+async def _read_chunks(session: SqlSession) -> list[memoryview]:
+    """Returns the data of the client's next message, with the first piece last. An empty piece is the end."""
+    kind, body = await session.transactions.interrupts.wait_for_client(session.message(), session.channel.interrupt)
+    if kind == b"f":
+        reason = messages.MessageReader(body, encoding=session.settings.encoding).string()
+        raise sql_error("57014", f"COPY from stdin failed: {reason:.200}")
+    if kind not in (b"c", b"d", messages.FLUSH, messages.SYNC):
+        raise FatalError(f"unexpected message type {kind[0]} during COPY from stdin")
+    session.transactions.interrupts.check_for_interrupts()
+    if kind == b"c":
+        return [memoryview(b"")]
+    starts = range(0, len(body) if kind == b"d" else 0, BATCH_BYTES)
+    return [memoryview(body)[at : at + BATCH_BYTES] for at in reversed(starts)]

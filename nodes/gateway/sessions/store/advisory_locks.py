@@ -1,0 +1,231 @@
+"""Implements PostgreSQL's advisory locks with the store's named locks (docs/how-to/locks.md).
+
+A statement stops at the first lock that its session does not have. The session *reserves* that lock, and runs the
+statement again. Only the calls of its last run count, and other reserved locks are released (decision 023).
+
+*Invariant*: a write is fenced by the advisory locks that its session held then, unless it is DDL in autocommit.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Container
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
+from urllib.parse import quote
+
+from nodes.gateway.base.tasks import Future
+from nodes.gateway.interactive import InteractiveTxn
+from nodes.gateway.sessions.base.users import UserState
+from nodes.gateway.sessions.store.interrupts import Interrupts
+from nodes.gateway.sessions.store.requests import Requester
+from nodes.pgwire.errors import DEADLOCK_DETECTED, sql_error
+from nodes.pgwire.settings import LOCK_TIMEOUT, SessionSettings
+from txstore.errors import LockLost, NotSupported, StoreError, TooManyRequests
+from txstore.protocol.effects import EXCLUSIVE, SHARED, TRY_LOCK, UNLOCK, XACT_LOCK, Effect
+from txstore.protocol.leases import AsyncLock
+from txstore.protocol.lock_table import claim_of, conditions_of
+from txstore.protocol.messages import COMMIT, WAIT, TxnRequest
+from txstore.protocol.requests import DEFAULT_DATABASE, NamedLockWait, Statement
+
+TTL_S = 10.0
+MAX_LOCKS = 200  # that one user holds or waits for, because each costs a write every few seconds
+REPORT_EVERY_S = 0.25  # a wait is reported to the deadlock detector after this long, and then this often
+REPORT_TIMEOUT_S = 2.0
+
+
+class LockUse(NamedTuple):
+    is_shared: bool
+    is_xact: bool
+
+
+@dataclass
+class _HeldLock:
+    lock: AsyncLock
+    is_shared: bool
+    uses: Counter[LockUse] = field(default_factory=Counter)
+
+
+class AdvisoryLocks:
+    """Holds the advisory locks of one session. As in PostgreSQL, each lock call needs its own unlock."""
+
+    def __init__(
+        self,
+        user: UserState,
+        settings: SessionSettings,
+        requester: Requester,
+        interrupts: Interrupts,
+        on_lost: Callable[[], None],
+    ) -> None:
+        self._user = user
+        self._requester = requester
+        self._interrupts = interrupts
+        self._on_lost = on_lost
+        self._settings = settings
+        self._held: dict[str, _HeldLock] = {}  # by key; a reserved one has no uses
+        self.busy = Counter[str]()  # how many of the running statement's tries of each lock fail
+        self.lasting_calls = 0  # counts the calls that no rollback undoes
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self._held or self.busy)
+
+    @property
+    def fence(self) -> list[Statement]:
+        """Returns the conditions of a write."""
+        return conditions_of(tuple([each.lock.lease for each in self._held.values()])) if self._held else []
+
+    @property
+    def claims(self) -> list[str]:
+        return [claim_of(each.lock.lease) for each in self._held.values()]
+
+    @property
+    def outlast_transaction(self) -> bool:
+        return any(n and not use.is_xact for each in self._held.values() for use, n in each.uses.items())
+
+    def facts(self) -> dict[str, object]:
+        """Returns its part of `Statement.session` (nodes/postgres/setup/60-session.sql)."""
+        counts = {
+            f"{key} {mode}": held.uses[LockUse(mode == SHARED, is_xact=False)]
+            for key, held in self._held.items()
+            for mode in ([SHARED] if held.is_shared else [SHARED, EXCLUSIVE])
+        }
+        return {"locks": counts, "granted": list(counts), "busy": self.busy}
+
+    async def reserve(self, request: Effect, txn: InteractiveTxn | None) -> None:
+        """Takes the lock at which a statement has stopped, or notes that it is busy. Raises StoreError. `txn` is the
+        session's open transaction, which a deadlock aborts."""
+        if request.name in self._held:
+            raise NotSupported("an exclusive advisory lock while the session holds the shared one: release that first")
+        seconds = 0.0 if request.kind == TRY_LOCK else self._settings.timeouts_ms[LOCK_TIMEOUT] / 1000 or inf
+        if not await self._acquire(request.name, request.value == SHARED, seconds, txn):
+            if seconds:
+                raise sql_error("55P03", "canceling statement due to lock timeout: the advisory lock is not free")
+            lock = f"{request.name} {request.value}"
+            self.busy[lock] += self.busy[lock] + 1  # many rows may have this key, but a loop must get it in the end
+
+    def count(self, call: Effect) -> None:
+        """Counts a LOCK, an XACT_LOCK or an UNLOCK. `release_unused` must follow."""
+        self.lasting_calls += call.kind != XACT_LOCK
+        if (held := self._held.get(call.name)) is not None:
+            use = LockUse(call.value == SHARED, call.kind == XACT_LOCK)
+            held.uses[use] = max(0, held.uses[use] + (-1 if call.kind == UNLOCK else 1))
+        elif call.kind == UNLOCK and not call.name:
+            self._end_uses(is_xact=False)
+
+    def keep_for_transaction(self) -> None:
+        """A transaction that writes needs its locks as the fence of its commit, even if it unlocks them before."""
+        for held in self._held.values():
+            if held.uses.total():
+                held.uses[LockUse(held.is_shared, is_xact=True)] = 1
+
+    async def release(self, is_xact: bool) -> None:
+        """Ends all uses by the transaction, or all by the session."""
+        self.lasting_calls += not is_xact
+        self._end_uses(is_xact)
+        await self.release_unused()
+
+    def _end_uses(self, is_xact: bool) -> None:
+        for held in self._held.values():
+            held.uses = Counter({use: n for use, n in held.uses.items() if use.is_xact != is_xact})
+
+    async def release_unused(self, spared: Container[str] = ()) -> bool:
+        """Returns whether there were such locks. If no node answers, their leases just expire."""
+        if not self._held:
+            return False
+        unused = [key for key, held in self._held.items() if not held.uses.total() and key not in spared]
+        releases: list[Future[None]] = []
+        for key in unused:
+            self._user.advisory_locks -= 1
+            releases.append(Future())
+            self._user.tasks.spawn(_release(self._held.pop(key).lock, releases[-1]))
+        for release in releases:
+            await release
+        return bool(unused)
+
+    async def _acquire(self, key: str, is_shared: bool, seconds: float, txn: InteractiveTxn | None) -> bool:
+        database = self._settings.context.database
+        name = f"advisory:{key}" if database == DEFAULT_DATABASE else f"advisory:{key}@{quote(database)}"
+        user = self._user
+        if user.advisory_locks >= MAX_LOCKS:
+            raise TooManyRequests(f"this user holds or awaits {MAX_LOCKS} advisory locks, which is the limit")
+        self._interrupts.begin_request()
+        lock = self._requester.lock(name, TTL_S, is_shared, user.account.name, self._on_lost)
+        wait = _LockWait(self._requester, self._interrupts, name, is_shared, self.claims, txn)
+        lock.on_poll = wait.on_poll
+        user.advisory_locks += 1
+        try:
+            if await lock.acquire(timeout=seconds):
+                self._held[key] = _HeldLock(lock, is_shared)
+        finally:
+            user.advisory_locks -= key not in self._held
+            wait.end()
+        return key in self._held
+
+
+async def _release(lock: AsyncLock, done: Future[None]) -> None:
+    with suppress(LockLost):
+        await lock.release()
+    done.resolve()
+
+
+class _LockWait:
+    """Keeps the deadlock detector informed of a wait. The reports go through the session's transaction, or else through
+    an empty one of its own."""
+
+    def __init__(
+        self,
+        requester: Requester,
+        interrupts: Interrupts,
+        name: str,
+        is_shared: bool,
+        claims: list[str],
+        txn: InteractiveTxn | None,
+    ) -> None:
+        self._requester = requester
+        self._interrupts = interrupts
+        self._name = name
+        self._is_shared = is_shared
+        self._claims = claims
+        self._txn = txn
+        self._is_own_txn = txn is None
+        self._reported_at = requester.tasks.now()
+
+    async def on_poll(self) -> bool:
+        """Returns whether the claim must skip the lock's queue."""
+        self._interrupts.check_request()
+        now = self._requester.tasks.now()
+        is_awaited = bool(self._claims) or not self._is_own_txn  # nobody can wait for a session that holds nothing
+        if not is_awaited or now < self._reported_at + REPORT_EVERY_S:
+            return False
+        self._reported_at = now
+        try:
+            return await self._report()
+        except StoreError as error:
+            if error.info.sqlstate == DEADLOCK_DETECTED or not self._is_own_txn:
+                raise
+            self.end()
+            return False
+
+    def end(self) -> None:
+        if (txn := self._txn) is not None:
+            self._txn = None
+            self._requester.call(txn, TxnRequest(0, txn.id, COMMIT if self._is_own_txn else WAIT))
+
+    async def _report(self) -> bool:
+        wait = await self._wait()
+        if self._txn is None:
+            self._txn = await self._requester.begin(round(1000 * REPORT_TIMEOUT_S), only_waits=True)
+        report = TxnRequest(0, self._txn.id, WAIT, held_locks=self._claims, wait=wait)
+        return bool((await self._requester.call(self._txn, report))[0].row_count)
+
+    async def _wait(self) -> NamedLockWait | None:
+        try:
+            claims = await self._requester.leases(REPORT_TIMEOUT_S).claims(self._name, MAX_LOCKS)
+        except StoreError:
+            return None
+        holders = [each for each in claims if each.is_held]
+        is_queued = self._is_shared and all(each.is_shared for each in holders)
+        return NamedLockWait(self._name, [each.id for each in holders], is_queued)

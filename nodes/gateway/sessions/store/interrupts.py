@@ -1,0 +1,131 @@
+"""Cancels a session's running statement, because its client has asked for that or has gone, or its time is up.
+
+*Invariant*: a write that may have committed is never reported as cancelled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from nodes.gateway.base.tasks import Canceller, Future
+from nodes.gateway.sessions.base.scheduler import Scheduler
+from nodes.pgwire.errors import STATEMENT_TIMEOUT, cancelled
+from nodes.pgwire.settings import SessionSettings
+from txstore.errors import DID_NOT_HAPPEN, StoreError
+
+NEVER = 1 << 60
+
+T = TypeVar("T")
+Stop = Callable[[StoreError], None]
+
+
+class Interrupts:
+    """Times are monotonic milliseconds. One timer serves many statements: if it fires too early, it is set again."""
+
+    def __init__(self, scheduler: Scheduler, settings: SessionSettings) -> None:
+        self.has_timed_out = False
+        self._scheduler = scheduler
+        self._settings = settings
+        self._statement_deadline = NEVER
+        self._deadline = NEVER  # of the running request
+        self._timer_at = NEVER
+        self._cancel_timer: Canceller | None = None
+        self._stop: Stop | None = None
+        self._is_abandoned = False
+        self._is_pending = False
+
+    def interrupt(self) -> None:
+        """Cancels the running statement: at once if it waits for the store, or else before it next does."""
+        self._is_pending = True
+        if (stop := self._stop) is not None:
+            self._stop = None
+            stop(self._error())
+
+    def abandon(self) -> None:
+        """Cancels the running statement and all later ones, including COMMIT."""
+        self._is_abandoned = True
+        self.interrupt()
+
+    def clear_pending(self) -> None:
+        """Forgets a request to cancel that has come too late for its statement."""
+        self._is_pending = False
+
+    def start_clock(self) -> None:
+        """Starts the time of a statement."""
+        timeout_ms = self._settings.statement_timeout_ms
+        self._statement_deadline = self._scheduler.now_ms + timeout_ms if timeout_ms else NEVER
+        self.has_timed_out = False
+
+    def begin_request(self) -> None:
+        """Starts the time of the following waits. Raises the error of an interrupt, as the next two do."""
+        self._deadline = min(self._statement_deadline, self._scheduler.now_ms + self._settings.request_timeout_ms)
+        self._check(self._deadline)
+
+    def check_request(self) -> None:
+        self._check(self._deadline)
+
+    def check_for_interrupts(self) -> None:
+        self._check(self._statement_deadline)
+
+    def begin_commit(self) -> None:
+        """Its deferred checks may wait for locks. As in PostgreSQL, `statement_timeout` does not limit that."""
+        self._deadline = NEVER
+        self._is_pending = False
+        self._check(NEVER)
+
+    def _check(self, deadline: int) -> None:
+        self.has_timed_out = self._scheduler.now_ms >= deadline
+        if self._is_pending or self._is_abandoned or self.has_timed_out:
+            self._is_pending = False
+            raise self._error()
+
+    async def wait(self, future: Future[T], stop: Stop | None = None) -> T:
+        """An interrupt ends the wait. With `stop`, it only calls that, and the work decides whether it came in time."""
+        self._stop = stop or future.resolve
+        self._set_timer()
+        try:
+            return await future
+        except StoreError as error:
+            if not self._is_pending or error.info.outcome != DID_NOT_HAPPEN:
+                raise
+            self._is_pending = False
+            raise self._error() from None
+        finally:
+            self._stop = None
+
+    async def wait_for_client(self, message: Awaitable[T], stop: Stop) -> T:
+        """Only a `statement_timeout` of the client's own choice limits this."""
+        if self._statement_deadline == NEVER:
+            return await message
+        self._deadline = self._statement_deadline
+        self._stop = stop
+        self._set_timer()
+        try:
+            return await message
+        finally:
+            self._stop = None
+
+    def stop_timer(self) -> None:
+        if self._cancel_timer is not None:
+            self._cancel_timer()
+
+    def _set_timer(self) -> None:
+        if self._deadline < self._timer_at:
+            env = self._scheduler.env
+            self.stop_timer()
+            self._timer_at = self._deadline
+            self._cancel_timer = env.call_later(max(1, self._deadline - env.monotonic_ms()), self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer_at = NEVER
+        if self._stop is None:
+            return
+        if self._scheduler.env.monotonic_ms() < self._deadline:
+            self._set_timer()
+        else:
+            self.has_timed_out = True
+            self.interrupt()
+
+    def _error(self) -> StoreError:
+        return cancelled(STATEMENT_TIMEOUT) if self.has_timed_out else cancelled()

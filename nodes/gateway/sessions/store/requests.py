@@ -1,0 +1,173 @@
+"""Hands requests to the gateway, and waits for their outcomes. The coroutines raise StoreError."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from nodes.core.oracle import at_ms
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.base.restarts import Reason, with_restarts
+from nodes.gateway.base.tasks import Future, deadline_after
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.interactive import InteractiveTxn
+from nodes.gateway.one_shot import OneShotRequest, RequestOwner
+from nodes.gateway.sessions.base.scheduler import RunQueue
+from nodes.gateway.sessions.store.interrupts import Interrupts
+from txstore.errors import UNKNOWN, OutcomeUnknown, StoreError, Unavailable
+from txstore.protocol import ids
+from txstore.protocol.leases import AsyncLock, LeaseClient, LockOptions
+from txstore.protocol.messages import ROLLBACK, TxnRequest
+from txstore.protocol.requests import ABORTED, COMMITTED, OpenTxnInfo, Reply, Request, Result, Results, TxnStatus
+
+TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
+FENCE_MS = 1_000  # after its own time, a request has this long to learn its outcome
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.25
+
+_decode_results = msgspec.msgpack.Decoder(list[Result]).decode
+_decode_result = msgspec.msgpack.Decoder(Result).decode
+
+
+class Requester:
+    """Acts for one user. With `interrupts`, it serves the statements of a session, which `begin_request` first."""
+
+    def __init__(self, gateway: Gateway, tasks: RunQueue, user: int, interrupts: Interrupts | None = None) -> None:
+        self.gateway = gateway
+        self.tasks = tasks
+        self.user = user
+        self.interrupts = interrupts
+
+    async def submit(self, request: Request, owner: RequestOwner | None = None) -> Reply:
+        """Runs a one-shot request. The reply's results are decoded."""
+        tries = _Tries(self, request.timeout_ms)
+        return await with_restarts(partial(self._run, request, owner, tries), tries.pause)
+
+    async def _run(self, request: Request, owner: RequestOwner | None, tries: _Tries) -> Reply:
+        request.timeout_ms = tries.left_ms
+        one_shot = OneShotRequest(self.gateway, request, self.user, tries.priority, None)
+        one_shot.owner = owner
+        done: Future[Reply] = Future()
+        self.gateway.start(one_shot, done.resolve)
+        try:
+            reply: Reply = await self.wait(done, partial(self._cancel, one_shot, done))
+        except StoreError as error:
+            if error.info.outcome != UNKNOWN or not one_shot.id or one_shot.request.key:
+                raise
+            failure = error
+        else:
+            reply.results = decoded(reply.results)
+            return reply
+        return await self.resolve(one_shot.id, failure)
+
+    def _cancel(self, one_shot: OneShotRequest, done: Future[Reply], error: StoreError) -> None:
+        """An attempt may commit at any moment, so its commit group must decide whether the cancel came in time."""
+        if done.is_done:
+            return
+        if not one_shot.id and not one_shot.request.key:
+            self.gateway.abandon(one_shot)
+            done.resolve(error)
+            return
+        one_shot.cancel(error, is_awaited=True)
+        if one_shot.id and one_shot in self.gateway.requests:
+            self.status(one_shot.id, fence=True)
+
+    def wait(self, future: Future[Any], stop: Callable[[StoreError], None] | None = None) -> Any:
+        """Returns what to await."""
+        return future if self.interrupts is None else self.interrupts.wait(future, stop)
+
+    def status(self, id: str, fence: bool, timeout_ms: int = TIMEOUT_MS) -> Future[TxnStatus]:
+        found: Future[TxnStatus] = Future()
+        self.gateway.rpc.txn_status(id, fence, timeout_ms, found.resolve, 0, self.user)
+        return found
+
+    async def resolve(self, id: str, unknown: StoreError) -> Reply:
+        """Fences an attempt whose outcome is unknown. Returns a reply without results if it has committed."""
+        try:
+            status = await self.status(id, True, FENCE_MS)
+        except StoreError:
+            raise OutcomeUnknown(str(unknown), transaction=id) from None
+        if status.state == COMMITTED:
+            return Reply(id, COMMITTED, status.commit_ts, 1, [], [], results_lost=True)
+        if status.state == ABORTED:
+            raise Unavailable("the commit got no answer in time; it was fenced, and did not happen", transaction=id)
+        raise OutcomeUnknown(str(unknown), transaction=id)
+
+    # -- interactive transactions
+
+    async def begin(self, timeout_ms: int, priority: bytes = b"", only_waits: bool = False) -> InteractiveTxn:
+        horizon = self.gateway.attempts.newest_ts - at_ms(self.gateway.host.constants.txn_timeout_ms)
+        if priority and ids.time_of(priority) < horizon:
+            priority = b""
+        return await with_restarts(partial(self._begin, priority, only_waits), _Tries(self, timeout_ms).pause)
+
+    async def _begin(self, priority: bytes, only_waits: bool) -> InteractiveTxn:
+        begun: Future[InteractiveTxn] = Future()
+        self.gateway.interactive.begin(self.user, priority, partial(self._on_begun, begun), only_waits)
+        txn: InteractiveTxn = await self.wait(begun)
+        return txn
+
+    def _on_begun(self, begun: Future[InteractiveTxn], info: OpenTxnInfo | StoreError) -> None:
+        if isinstance(info, StoreError):
+            begun.resolve(info)
+            return
+        txn = self.gateway.interactive.open[ids.from_text(info.id)]
+        if begun.is_done:  # the statement was cancelled
+            self.roll_back(txn)
+        begun.resolve(txn)
+
+    def call(self, txn: InteractiveTxn, message: TxnRequest) -> Future[Any]:
+        response: Future[Any] = Future()
+        self.gateway.interactive.call(txn, message, response.resolve)
+        return response
+
+    def roll_back(self, txn: InteractiveTxn) -> None:
+        txn.may_idle = False
+        self.call(txn, TxnRequest(0, txn.id, ROLLBACK))
+
+    # -- named locks
+
+    def leases(self, seconds: float | None = None) -> LeaseClient:
+        assert self.interrupts is None, "a lease is renewed beside the statements of its session"
+        return LeaseClient(self.tasks, self.user, self.submit, seconds or TIMEOUT_MS / 1000)
+
+    def lock(self, name: str, ttl_s: float, is_shared: bool, holder: str, on_lost: Callable[[], None]) -> AsyncLock:
+        return AsyncLock(self.leases, LockOptions(name, ttl_s, is_shared, holder[:70], 0.0, on_lost))
+
+
+class _Tries:
+    """Lets a request outlast transient errors, with its priority, for as long as it has time."""
+
+    def __init__(self, requester: Requester, timeout_ms: int) -> None:
+        self.priority = b""
+        self.left_ms = timeout_ms
+        self._requester = requester
+        self._deadline = deadline_after(requester.gateway.host.now, timeout_ms)
+        self._pause_s = FIRST_PAUSE_S
+
+    async def pause(self, reason: Reason, failure: Exception) -> bool:
+        requester = self._requester
+        if not isinstance(failure, StoreError) or not failure.info.retryable:
+            return False
+        self.left_ms = (self._deadline - requester.gateway.host.now) * TICK_MS
+        if self.left_ms < 2_000 * MAX_PAUSE_S:  # the timeout of a shorter try would hide this error
+            return False
+        self.priority = self.priority or priority_in(failure)
+        await requester.wait(requester.tasks.timer(self._pause_s * (1 + requester.tasks.random()) / 2))
+        self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
+        if requester.interrupts is not None:
+            requester.interrupts.check_request()
+        return True
+
+
+def priority_in(error: StoreError) -> bytes:
+    """Returns the priority that a retry may keep, or b""."""
+    return bytes.fromhex(error.info.detail.get("age", ""))
+
+
+def decoded(results: Results) -> list[Result]:
+    if isinstance(results, msgspec.Raw):
+        return _decode_results(results)
+    return [_decode_result(each) if isinstance(each, msgspec.Raw) else each for each in results]

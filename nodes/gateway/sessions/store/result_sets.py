@@ -1,0 +1,250 @@
+"""Holds the rows of a statement until the client has fetched them, and reads further pages."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from sys import getsizeof
+from typing import NamedTuple
+
+from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.messages import Row
+from txstore.errors import BadRequest, ResultsLost, TooLarge
+from txstore.protocol.classifier import WRITE
+from txstore.protocol.requests import (
+    Column,
+    Reply,
+    Result,
+)
+
+NextPage = Callable[[bytes], Awaitable[Result]]
+
+CELL_BYTES = 64  # the memory of a value besides its text
+COLUMN_BYTES = 250
+MAX_LOADED_BYTES = 128 << 20  # of a FETCH that the client suspends
+SCROLL_BYTES = 16 << 20  # a SCROLL cursor keeps about this much of its first rows
+BATCH_ROWS = 500
+_NO_INDEXES = range(0)
+
+
+class LaterPage(NamedTuple):
+    """A SCROLL cursor reads this page again whenever it needs a row with one of the `indexes`."""
+
+    indexes: range
+    read: Callable[[], Awaitable[Result]]
+
+
+class ResultSet:
+    """Holds a result. `columns` is None if the statement returns no rows. `tag` is that of CommandComplete; if it
+    `is_counted`, the number of delivered rows belongs at its end. `next_page` reads the pages that follow the first
+    `result`, and `on_page` is called after each. `size` estimates the memory that this holds, in bytes. If it
+    `can_scroll`, it must `load` first, and can then deliver any row again."""
+
+    def __init__(
+        self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
+    ) -> None:
+        self.columns: list[Column] | None = None if result is None else result.columns
+        self.tag, self.is_counted = tag, is_counted
+        self.can_scroll: bool | None = False  # None if DECLARE has said neither SCROLL nor NO SCROLL
+        self.has_digests = False  # each row ends with a digest of its table's row, which the client does not get
+        self._unchanged: set[int] | None = None  # the hashes of the digests whose rows it still delivers
+        self._fetched, self._is_after_last = 0, False
+        self.on_page: Callable[[], None] = _do_nothing
+        self.is_cancellable = False  # the rows of a write are not, because it may have committed
+        self.keep_alive: Callable[[], Awaitable[object]] | None = None
+        self._set_rows([] if result is None else result.rows)
+        self._cursor, self._next_page = b"" if result is None else result.next, next_page
+        self._later_pages: list[LaterPage] = []
+        self._later_indexes = _NO_INDEXES  # of the one of them that is in memory
+        self._later_rows: list[Row] = []
+
+    @classmethod
+    def of_texts(cls, tag: str, names: list[str], values: Row) -> ResultSet:
+        return cls(tag, Result([Column(name, "TEXT") for name in names], [values]))
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self._at >= self.total and not self._cursor
+
+    @property
+    def cursor(self) -> bytes:
+        """Returns the nodes' cursor of the next page, or b""."""
+        return self._cursor
+
+    @property
+    def position(self) -> int:
+        """Returns the position of a cursor (cursors.py)."""
+        return self._fetched + self._is_after_last
+
+    @property
+    def is_on_a_row(self) -> bool:
+        return self._fetched > 0 and not self._is_after_last
+
+    def unfetched(self) -> tuple[list[Row], NextPage | None]:
+        """Returns the rest of this page, and what reads the later ones from `cursor` on. It does not move."""
+        return self._rows[self._at :], self._next_page
+
+    def hide_digests(self) -> None:
+        self.has_digests = True
+        self.columns = (self.columns or [])[:-1]
+
+    def skip_changed(self, unchanged: set[int] | None) -> None:
+        """Keeps the skipped rows, because a rollback may undo their changes before they are fetched."""
+        self.size += CELL_BYTES * (len(unchanged or ()) - len(self._unchanged or ()))
+        self._unchanged = unchanged
+
+    def _for_client(self, rows: list[Row]) -> list[Row]:
+        if not self.has_digests:
+            return rows
+        return [row[:-1] for row in rows if self._unchanged is None or hash(row[-1]) in self._unchanged]
+
+    def _set_rows(self, rows: list[Row]) -> None:
+        self._rows, self._at, self.size = rows, 0, size_of(rows) + size_of_columns(self.columns or [])
+        self.size += CELL_BYTES * len(self._unchanged or ())
+
+    async def next_batch(self, max_rows: int = BATCH_ROWS) -> list[Row]:
+        """Returns some of the next rows. There may be none, although it is not exhausted."""
+        if self.keep_alive is not None:
+            await self._keep_later_pages()
+        if self._at >= self.total and self._cursor:
+            self._set_rows(await self._page())
+            self.on_page()
+        rows = self._rows
+        start = self._at
+        if self._later_pages and not self.is_exhausted:
+            held, rows = await self._page_with(start)
+            start -= held.start
+        batch = rows[start : start + min(max_rows, BATCH_ROWS)]
+        self._at += len(batch)
+        batch = self._for_client(batch)
+        self._fetched += len(batch)
+        return batch
+
+    async def all_rows(self) -> list[Row]:
+        rows: list[Row] = []
+        while not self.is_exhausted:
+            rows += await self.next_batch()
+        return rows
+
+    def release(self) -> None:
+        """Frees the rows, if the client cannot ask for them any more."""
+        if self.is_exhausted and not self.can_scroll:
+            self._set_rows([])
+
+    def part(self, count: int) -> ResultSet:
+        """Returns the next `count` rows as the result of FETCH."""
+
+        async def next_page(_: bytes) -> Result:
+            nonlocal count
+            rows = await self.next_batch(count) if count else []
+            self.release()
+            count -= len(rows)
+            self._is_after_last |= count > 0 and self.is_exhausted
+            return Result(rows=rows, next=b"more" if count and not self.is_exhausted else b"")
+
+        return self._fetch(next_page)
+
+    def _fetch(self, next_page: NextPage) -> ResultSet:
+        return ResultSet("FETCH", Result(self.columns or [], next=b"more"), is_counted=True, next_page=next_page)
+
+    # -- if it can scroll
+
+    @property
+    def total(self) -> int:
+        return self._later_pages[-1].indexes.stop if self._later_pages else len(self._rows)
+
+    def seek(self, position: int) -> None:
+        self._at = self._fetched = min(position, self.total)
+        self._is_after_last = position > self.total
+
+    def at_indexes(self, indexes: range) -> ResultSet:
+        """Returns the rows with these indexes as the result of FETCH."""
+
+        async def next_page(_: bytes) -> Result:
+            nonlocal indexes
+            held, rows = await self._page_with(indexes[0]) if indexes else (range(0), [])
+            batch = [rows[at - held.start] for at in indexes[:BATCH_ROWS] if at in held]
+            indexes = indexes[len(batch) :]
+            return Result(rows=batch, next=b"more" if indexes else b"")
+
+        return self._fetch(next_page)
+
+    async def _page_with(self, index: int) -> tuple[range, list[Row]]:
+        """Returns the indexes and the rows of the page that has this row."""
+        await self._keep_later_pages()
+        if index < len(self._rows):
+            return range(len(self._rows)), self._rows
+        if index not in self._later_indexes:
+            page = next(each for each in self._later_pages if index in each.indexes)
+            rows = (await page.read()).rows
+            if len(rows) != len(page.indexes):
+                raise BadRequest("the rows of this cursor cannot be read again: declare it again", sqlstate="24000")
+            self.size += size_of(rows) - size_of(self._later_rows)
+            self._later_indexes, self._later_rows = page.indexes, rows
+            self.on_page()
+        return self._later_indexes, self._later_rows
+
+    # -- pages
+
+    async def load(self) -> None:
+        """Reads all pages now. Raises TooLarge."""
+        while self._cursor and self._next_page is not None:
+            read = partial(self._next_page, self._cursor)
+            page = await self._page()
+            if self.can_scroll and self.size > SCROLL_BYTES:
+                self._later_pages.append(LaterPage(range(self.total, self.total + len(page)), read))
+                continue
+            self._rows += page
+            self.size += size_of(page)
+            if self.size > MAX_LOADED_BYTES and not self.can_scroll:
+                raise TooLarge(
+                    f"the rest of this FETCH has over {MAX_LOADED_BYTES >> 20} MiB: fetch fewer rows at once"
+                )
+            self.on_page()
+
+    async def _keep_later_pages(self) -> None:
+        """A node deletes a result or a snapshot that nobody reads. An error shows when those pages are needed."""
+        if self.keep_alive is not None and (self._cursor or self._later_pages):
+            await self.keep_alive()
+
+    async def _page(self) -> list[Row]:
+        assert self._next_page is not None, "a result with a cursor has more pages"
+        page = await self._next_page(self._cursor)
+        self._cursor, self._next_page = page.next, self._next_page if page.next else None
+        return page.rows
+
+
+def _do_nothing() -> None:
+    pass
+
+
+def size_of(rows: list[Row], cell_bytes: int = CELL_BYTES) -> int:
+    """A single character outside Latin-1 can make a text four times as large."""
+    size = 0
+    for row in rows:
+        size += cell_bytes * (len(row) + 1)
+        for text in row:
+            if text is not None:
+                size += len(text) if len(text) < CELL_BYTES else getsizeof(text)
+    return size
+
+
+def size_of_columns(columns: list[Column]) -> int:
+    return COLUMN_BYTES * len(columns)
+
+
+def results_of(reply: Reply) -> list[Result]:
+    if reply.results_lost:
+        raise ResultsLost("the statement is committed, but its result was lost", transaction=reply.id)
+    return reply.results
+
+
+def rows_of(command: SqlCommand, result: Result, next_page: NextPage | None = None) -> ResultSet:
+    if command.tag == "SELECT":
+        return ResultSet(command.tag, result, is_counted=True, next_page=next_page)
+    is_dml = command.kind == WRITE and command.tag not in ("DO", "CALL")
+    return ResultSet(
+        f"{command.tag} {result.row_count}" if is_dml else result.tag or command.tag,
+        result if result.columns else None,
+        next_page=next_page,
+    )

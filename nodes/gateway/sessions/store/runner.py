@@ -1,0 +1,459 @@
+"""Runs a session's statements in the store. Start reading at `run`.
+
+| the session is                   | a statement is                                           |
+|----------------------------------|----------------------------------------------------------|
+| outside a block                  | a one-shot request                                       |
+| in a read-only block             | a one-shot read at the block's snapshot, without locks   |
+| in any other block               | part of an interactive transaction, which begins with it |
+
+Under READ COMMITTED, each plain query reads a snapshot of its own, in both kinds of block.
+Queries of the system catalogs are requests of their own, unless the block has changed the schema. A snapshot includes
+the catalogs.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.gateway.base.restarts import Reason, with_restarts
+from nodes.gateway.sessions.store import object_ids, result_sets
+from nodes.gateway.sessions.store.requests import Requester
+from nodes.gateway.sessions.store.result_sets import ResultSet
+from nodes.gateway.sessions.store.temporary import TempSchema
+from nodes.gateway.sessions.store.transactions import COMMIT_COMMAND, ReadScope, TransactionBlock, Transactions
+from nodes.pgwire import settings as guc
+from nodes.pgwire.commands import SqlCommand, split
+from nodes.pgwire.errors import sql_error
+from nodes.sql.interruptions import missing_lock
+from txstore.errors import NotSupported, ResultsLost, StoreError
+from txstore.protocol import effects
+from txstore.protocol.classifier import DDL, READ, WRITE
+from txstore.protocol.effects import Effect
+from txstore.protocol.requests import (
+    END_OF_SHARD,
+    LEFT_OUT,
+    NOTICES,
+    PAGE_ROWS,
+    SPOOLED,
+    Column,
+    Isolation,
+    PageRequest,
+    Reply,
+    Request,
+    Result,
+    Statement,
+)
+
+MAX_SEQUENCES = 1_000  # a session knows the `currval` of this many
+MAX_WASTED_RUNS = 100  # of a statement that asks for other advisory locks each time
+KEEP_ALIVE_MS = 500  # a client that takes longer for one page makes the nodes keep the others
+KEEP_ALIVE_TIMEOUT_MS = 1_000
+_ANY_READ = split("SELECT count(*) FROM public.txstore_tables WHERE name = ''")[0]
+_LASTING = (effects.LOCK, effects.UNLOCK, effects.NEXTVAL, effects.SETVAL)  # an error does not undo these
+Params = Sequence[str | None]
+Fetch = Callable[[Statement], Awaitable[list[Result]]]
+
+
+class StatementRunner:
+    """`warn` sends a notice with a severity, a sqlstate and a message. `apply` gets the notifications and settings of
+    statements. The coroutines raise StoreError."""
+
+    def __init__(
+        self,
+        transactions: Transactions,
+        temp_schema: TempSchema,
+        warn: Callable[..., None],
+        apply: Callable[[Effect], Awaitable[None]],
+    ) -> None:
+        self.temp_schema = temp_schema
+        self._transactions = transactions
+        self._user = transactions.user
+        self._settings = transactions.settings
+        self._locks = transactions.locks
+        self._gateway = transactions.requester.gateway
+        self._warn = warn
+        self._apply = apply
+        self._left_out: list[dict[str, str]] = []  # the last warnings of that kind
+        self._sequences: dict[str, str | None] = {}  # see `effects.record_sequence`
+        self._facts = ""  # the last `Statement.session`, unless it is outdated
+        self._facts_key = (0, False, "")
+        self._wasted_runs = 0
+
+    async def run(self, command: SqlCommand, params: Params, is_autocommit: bool) -> ResultSet:
+        """`is_autocommit` is as in `Portal`."""
+        transactions = self._transactions
+        self._user.check_memory_limit()
+        if command.kind != READ:
+            if not self._user.account.may_write:
+                await self._user.check_now()
+            transactions.check_writable(command)
+        block = None if is_autocommit and not transactions.has_begun else transactions.current_block()
+        if block is not None and command.tag != "LOCK":
+            block.has_queried = True
+        if command.kind == DDL:
+            return await self._change_schema(block, command, params)
+        statement = self._statement(command, params)
+        is_committed_schema = block is None or not block.has_changed_schema
+        if command.may_read_catalogs and is_committed_schema and (beside := await self._beside_block(block, command)):
+            return self._rows_of(command, await self._fetch(command, beside, statement))
+        return await self._fetch_rows(block, command, statement)
+
+    async def _beside_block(self, block: TransactionBlock | None, command: SqlCommand) -> Fetch | None:
+        """Returns how to run a statement that needs no transaction of the store."""
+        described = await self.describe(command)
+        assert described.description is not None, "it was described"
+        if described.description.reads_catalogs:
+            return partial(self._read_catalogs, block, command, described.columns)
+        return partial(self._look_up, command) if described.description.only_changes_session else None
+
+    async def _fetch_rows(self, block: TransactionBlock | None, command: SqlCommand, statement: Statement) -> ResultSet:
+        scope: ReadScope
+        fetch: Fetch
+        if block is not None and not block.is_read_only:
+            scope = block
+            self._transactions.write_count += command.kind == WRITE
+            fetch = partial(self._transactions.run_step, block, command)
+        else:
+            scope = self._scope_of(block)
+            fetch = partial(self._run_one_shot, scope, command)
+        shard = self._settings[guc.SHARD] if command.may_read_tables else ""
+        if shard:
+            result = await self._fetch_page(command, fetch, statement, shard, b"")
+        else:
+            result = await self._fetch(command, fetch, statement)
+        if not result.next or result.next.startswith(SPOOLED):
+            rows = self._rows_of(command, result, statement.writes or (command.kind == WRITE and block is None))
+        else:
+            rows = result_sets.rows_of(command, result, partial(self._fetch_page, command, fetch, statement, shard))
+        if result.next:
+            rows.keep_alive = _KeepAlive(self._transactions.background, scope.snapshot, result.next).send
+        rows.is_cancellable = command.kind == READ and not statement.writes
+        return rows
+
+    async def _fetch_page(
+        self, command: SqlCommand, fetch: Fetch, statement: Statement, shard: str, after: bytes
+    ) -> Result:
+        """Reads a page of a snapshot, or of the part of a result that the rows of one `shard` give."""
+        paged = replace(statement, page=PageRequest(PAGE_ROWS, after, shard), in_pages=not shard, may_spool=not shard)
+        page = await self._fetch(command, fetch, paged)
+        return replace(page, next=b"") if page.next == END_OF_SHARD else page
+
+    async def _run_one_shot(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
+        """A first read chooses the snapshot of the block, and of its own further pages."""
+        settings = self._settings
+        is_read_only = scope.is_read_only or statement.page is not None
+        request = Request([statement], settings.timeout_ms, is_read_only or None)
+        if command.kind == WRITE:
+            return await self._write(request, [command])
+        if scope.snapshot or settings[guc.AS_OF]:
+            request.as_of = str(scope.snapshot or settings[guc.AS_OF])
+        elif settings.reads_past:
+            request.max_staleness_ms = int(settings[guc.STALENESS])
+        request.needs_snapshot_ts = is_read_only and (scope is self._transactions.block or statement.page is not None)
+        reply = await self._transactions.submit(request, [command])
+        if reply.id:  # one of its functions has written
+            statement.writes = True
+            self._on_committed(reply)
+        results = result_sets.results_of(reply)
+        has_pages = bool(results[0].next) and not results[0].next.startswith(SPOOLED)
+        if not scope.snapshot and reply.shards and (request.needs_snapshot_ts or has_pages):
+            scope.snapshot = reply.ts
+        return results
+
+    async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
+        request = self._transactions.as_write(request)
+        is_ddl = commands[0].kind == DDL
+        if is_ddl:
+            request.conditions = []
+        reply = await self._transactions.submit(request, commands)
+        self._on_committed(reply)
+        return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)
+
+    def _on_committed(self, reply: Reply) -> None:
+        self._transactions.interrupts.clear_pending()
+        self._settings.note_commit(reply.id)
+        if self._settings[guc.IDEMPOTENCY_KEY]:
+            self._settings.set(guc.IDEMPOTENCY_KEY, "")
+        if reply.repeated:
+            self._warn(
+                "NOTICE", "00000", "an earlier request under this idempotency key has committed these statements"
+            )
+
+    def _scope_of(self, block: TransactionBlock | None) -> ReadScope:
+        """Returns what keeps the snapshot of a statement, which may be one just for that statement."""
+        if block is not None and (
+            block.snapshot or not self._transactions.is_read_committed or self._settings.reads_past
+        ):
+            return block
+        return ReadScope(block is not None or self._transactions.is_read_only)
+
+    async def run_batch(self, commands: Sequence[SqlCommand], params: Params = ()) -> list[ResultSet]:
+        """Runs statements as one request. Only a single one may have parameters."""
+        self._transactions.check_writable(commands[0])
+        await self._claim_temp_schema(commands)
+        with self._settings.without_default_timeout() if commands[0].kind == DDL else nullcontext():
+            request = Request([self._statement(each, params) for each in commands], self._settings.timeout_ms)
+            send = partial(self._write, request, commands)
+            results = await self._run_with_effects(commands[0], request.statements, send)
+        return [
+            self._rows_of(command, result, is_committed=True) for command, result in zip(commands, results, strict=True)
+        ]
+
+    async def _change_schema(self, block: TransactionBlock | None, command: SqlCommand, params: Params) -> ResultSet:
+        if command.is_concurrent and self._transactions.has_begun:
+            raise sql_error("25001", f"{command.tag} CONCURRENTLY cannot run inside a transaction block")
+        if block is None or command.is_concurrent:
+            return (await self.run_batch([command], params))[0]
+        await self._claim_temp_schema([command])
+        block.has_changed_schema = True
+        self._transactions.write_count += 1
+        with self._settings.without_default_timeout():
+            run = partial(self._transactions.run_step, block, command)
+            return self._rows_of(command, await self._fetch(command, run, self._statement(command, params)))
+
+    async def _claim_temp_schema(self, commands: Sequence[SqlCommand]) -> None:
+        is_searched = commands[0].kind == DDL and "pg_temp" in self._settings["search_path"]
+        if is_searched or any(each.creates_temporary for each in commands):
+            await self.temp_schema.claim(self._transactions.interrupts)
+
+    async def fire_triggers(self) -> None:
+        """Runs the deferred triggers before the commit, as a statement, so that they have the session. An error rolls
+        back."""
+        if (block := self._transactions.block) is not None and block.has_deferred_triggers and not block.is_failed:
+            statement = replace(self._statement(COMMIT_COMMAND, ()), sql="SELECT", fires_triggers=True)
+            try:
+                await self._fetch(
+                    COMMIT_COMMAND, partial(self._transactions.run_step, block, COMMIT_COMMAND), statement
+                )
+            except StoreError:
+                self._transactions.roll_back()
+                raise
+
+    # -- what a statement knows of its session
+
+    def _statement(self, command: SqlCommand, params: Params) -> Statement:
+        """A block may consist of several requests, so it keeps the time of its transaction itself."""
+        settings, block = self._settings, self._transactions.block
+        statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
+        statement.context, statement.may_spool = settings.context, True
+        statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
+        statement.session = self._session_facts()
+        statement.isolation = self._level_of(command)
+        if command.is_internal:
+            statement.is_internal, statement.context = True, replace(settings.context, role="")
+        if block is not None:
+            statement.now_us = block.now_us
+            statement.statement_us = self._gateway.host.clock_ms() * 1000 if block.is_explicit else block.now_us
+        return statement
+
+    def _level_of(self, command: SqlCommand) -> Isolation:
+        """LOCK TABLE takes no snapshot, so that a transaction can have its tables before it does."""
+        if command.is_internal or command.tag == "LOCK":
+            return Isolation.SERIALIZABLE
+        return guc.ISOLATION_LEVELS[self._transactions.isolation]
+
+    def _session_facts(self) -> str:
+        """Returns `Statement.session`."""
+        is_read_only = self._transactions.is_read_only
+        isolation = self._transactions.isolation
+        key = self._settings.version, is_read_only, isolation
+        if self._facts and key == self._facts_key and not self._locks.is_in_use:
+            return self._facts
+        facts = self._settings.facts(is_read_only, isolation) | self._locks.facts()
+        facts["sequences"] = self._sequences
+        facts["temp"] = self._settings.context.temp_schema or None
+        encoded = msgspec.json.encode(facts).decode()
+        self._facts = "" if self._locks.is_in_use else encoded
+        self._facts_key = key
+        return encoded
+
+    def forget_sequences(self) -> None:
+        self._sequences.clear()
+        self._facts = ""
+
+    # -- what a statement does to its session
+
+    async def _fetch(self, command: SqlCommand, fetch: Fetch, statement: Statement) -> Result:
+        return (await self._run_with_effects(command, [statement], partial(fetch, statement)))[0]
+
+    async def _run_with_effects(
+        self, command: SqlCommand, statements: list[Statement], send: Callable[[], Awaitable[list[Result]]]
+    ) -> list[Result]:
+        """Runs the statements until the session has their advisory locks, and applies their effects."""
+        self._wasted_runs = 0
+        results: list[Result] = []
+        failure: StoreError | None = None
+        try:
+            results = await with_restarts(send, partial(self._take_missing_lock, statements))
+            for result in results:
+                if result.notices:
+                    self._send_notices(result.notices)
+                if result.effects:
+                    await self._apply_effects(
+                        command.replace(kind=WRITE) if statements[0].writes else command, result.effects
+                    )
+        except StoreError as error:
+            failure = error
+        if failure is not None:
+            self._send_notices(failure.info.detail.get(NOTICES, []))
+            await self._apply_effects(command, [each for each in _effects_before(failure) if each.kind in _LASTING])
+        if self._locks.is_in_use:
+            self._locks.busy.clear()
+            await self._locks.release_unused()
+        if failure is not None:
+            raise failure
+        return results
+
+    async def _take_missing_lock(self, statements: list[Statement], reason: Reason, failure: Exception) -> bool:
+        if not isinstance(failure, StoreError) or (missing := missing_lock(failure.info)) is None:
+            return False
+        if await self._locks.release_unused(spared={each.name for each in _effects_before(failure)}):
+            self._wasted_runs += 1
+        if self._wasted_runs >= MAX_WASTED_RUNS:
+            raise NotSupported("an advisory lock whose key differs in each run, as with the clock: compute it first")
+        await self._transactions.reserve_lock(missing.request)
+        for at, statement in enumerate(statements):
+            statement.session = self._session_facts()
+            if at == failure.info.statement:
+                statement.drawn = missing.drawn
+                statement.random_seed = missing.seed
+        return True
+
+    def _send_notices(self, notices: list[dict[str, str]]) -> None:
+        left_out = [notice for notice in notices if notice.get("sqlstate") == LEFT_OUT]
+        for notice in notices:
+            if notice not in self._left_out:  # pg_dump would get it with each of its queries
+                self._warn(**{"message": "", **notice})
+        self._left_out = left_out or self._left_out
+
+    async def _apply_effects(self, command: SqlCommand, found: list[Effect]) -> None:
+        for each in found:
+            if each.kind in (effects.NEXTVAL, effects.SETVAL):
+                self._facts = ""
+                effects.record_sequence(self._sequences, each)
+                if len(self._sequences) > MAX_SEQUENCES:
+                    del self._sequences[next(iter(self._sequences))]
+            elif each.kind in (effects.DEFERS, effects.WROTE_ROWS, effects.CHANGED_SCHEMA):
+                self._apply_to_block(each.kind)
+            elif each.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):
+                self._locks.count(each)
+                if command.kind != READ:
+                    self._locks.keep_for_transaction()
+            else:
+                await self._apply_to_session(command, each)
+
+    def _apply_to_block(self, kind: str) -> None:
+        """Notes a write of a function or a trigger, which the statement's text does not show."""
+        if (block := self._transactions.block) is not None and block.txn is not None:
+            block.has_deferred_triggers |= kind == effects.DEFERS
+            block.has_changed_schema |= kind == effects.CHANGED_SCHEMA
+            self._transactions.write_count += 1
+            self._locks.keep_for_transaction()
+
+    async def _apply_to_session(self, command: SqlCommand, effect: Effect) -> None:
+        """The session has limits that the embedded PostgreSQL does not check."""
+        try:
+            await self._apply(effect)
+        except StoreError as error:
+            if command.kind == READ or (
+                self._transactions.block is not None and self._transactions.block.txn is not None
+            ):
+                raise
+            raise ResultsLost(f"the statement is committed, but its set_config has failed: {error}") from error
+
+    # -- results that wait on the disk
+
+    def _rows_of(self, command: SqlCommand, result: Result, is_committed: bool = False) -> ResultSet:
+        """The files are deleted once nobody can read them."""
+        if not result.next:
+            return result_sets.rows_of(command, result)
+        next_page = partial(self._read_spool, is_committed)
+        weakref.finalize(next_page, self._gateway.spool.unwanted.append, result.next)
+        return result_sets.rows_of(command, result, next_page)
+
+    async def _read_spool(self, is_committed: bool, after: bytes) -> Result:
+        request = self._read_request([Statement("FETCH", page=PageRequest(1, after, will_close=True))])
+        try:
+            return (await self._transactions.submit(request, [_ANY_READ])).results[0]
+        except StoreError as error:
+            if is_committed:
+                raise ResultsLost("the statement is committed, but the rest of its result was lost") from error
+            raise
+
+    # -- the catalogs
+
+    async def describe(self, command: SqlCommand) -> Result:
+        """Returns the result's columns and the `description`, without running the statement."""
+        statement = Statement(command.sql, is_described=True, times=self._settings.times)
+        statement.context = self._settings.context
+        result = (await self._look_up(command, statement))[0]
+        if command.literals and (description := result.description) is not None:
+            result.description = replace(description, parameters=description.parameters[: command.count])
+        return result
+
+    async def evaluate(self, command: SqlCommand, params: Params) -> str | None:
+        """Returns the only value of a SELECT, which takes no locks unless the block has changed the schema."""
+        value: str | None = (await self._look_up(command, self._statement(command, params)))[0].rows[0][0]
+        return value
+
+    async def _look_up(self, command: SqlCommand, statement: Statement) -> list[Result]:
+        """Only the transaction itself sees its schema changes."""
+        if (block := self._transactions.block) is not None and block.has_changed_schema and not block.is_failed:
+            return await self._transactions.run_step(block, command.replace(kind=READ), statement)
+        return (await self._transactions.submit(self._read_request([statement]), [command])).results
+
+    async def _read_catalogs(
+        self, block: TransactionBlock | None, command: SqlCommand, columns: list[Column], statement: Statement
+    ) -> list[Result]:
+        if block is not None and block.is_read_only and not self._transactions.is_read_committed:
+            await self.snapshot()
+        if block is None or not block.snapshot or not object_ids.are_used(statement, columns):
+            return (await self._transactions.submit(self._read_request([statement]), [command])).results
+        before = [] if block.object_ids else [object_ids.checksum(statement)]
+        request = self._read_request([*before, statement, object_ids.checksum(statement)])
+        results = (await self._transactions.submit(request, [command])).results
+        block.object_ids = block.object_ids or results[0].rows[0][0]
+        if results[-1].rows[0][0] != block.object_ids:
+            raise object_ids.changed()
+        return [results[-2]]
+
+    def _read_request(self, statements: list[Statement]) -> Request:
+        """Returns a read without locks, which is at the session's snapshot if it has one."""
+        as_of = (self._transactions.block and self._transactions.block.snapshot) or self._settings[guc.AS_OF]
+        return Request(statements, self._settings.timeout_ms, read_only=True, as_of=str(as_of))
+
+    async def snapshot(self) -> int:
+        """Returns the timestamp of the read-only block, which it chooses if no read has done that."""
+        if not (block := self._transactions.current_block()).is_read_only:
+            raise sql_error("25000", "only a read-only transaction has a snapshot", "Use BEGIN READ ONLY.")
+        if not block.snapshot:
+            await self._run_one_shot(block, _ANY_READ, Statement(_ANY_READ.sql, is_internal=True))
+        return block.snapshot
+
+
+class _KeepAlive:
+    """Tells the nodes that the client still needs the rest of a result: its files, or its snapshot."""
+
+    def __init__(self, requester: Requester, snapshot: int, cursor: bytes) -> None:
+        self._requester = requester
+        self._as_of = str(snapshot or "")
+        self._page = PageRequest(1, cursor, only_keeps=True) if cursor.startswith(SPOOLED) else None
+        self._due_ms = 0
+
+    async def send(self) -> None:
+        scheduler = self._requester.tasks.scheduler
+        if scheduler.now_ms >= self._due_ms:
+            statement = Statement("SELECT", is_internal=True, page=self._page)
+            with suppress(StoreError):
+                await self._requester.submit(Request([statement], KEEP_ALIVE_TIMEOUT_MS, True, as_of=self._as_of))
+            self._due_ms = scheduler.now_ms + KEEP_ALIVE_MS
+
+
+def _effects_before(error: StoreError) -> list[Effect]:
+    return [Effect(*each) for each in error.info.detail.get(effects.EFFECTS, ())]

@@ -1,0 +1,59 @@
+"""Gives a session its temporary schema, which the first statement that needs it creates (decision 023)."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from nodes.gateway.sessions.store.interrupts import Interrupts
+from nodes.gateway.sessions.store.requests import Requester
+from nodes.pgwire.settings import SessionSettings
+from txstore.errors import StoreError, Unavailable
+from txstore.protocol import temporary
+from txstore.protocol.leases import AsyncLock
+from txstore.protocol.requests import Request, Statement, StatementContext
+
+TTL_S = 30.0
+DROP_TIMEOUT_MS = 10_000
+
+
+class TempSchema:
+    """`system` acts for the store itself. The session must end in `on_lost`, because the nodes drop a schema whose lock
+    is free."""
+
+    def __init__(self, settings: SessionSettings, system: Requester, on_lost: Callable[[], None]) -> None:
+        self._settings = settings
+        self._system = system
+        self._on_lost = on_lost
+        self._lock: AsyncLock | None = None
+
+    async def claim(self, interrupts: Interrupts) -> None:
+        """Puts a new name into the session's context, unless it has one. Raises StoreError."""
+        if self._lock is None:
+            name, holder = f"{temporary.ALIAS}{secrets.randbelow(10**18):018}", self._settings["session_authorization"]
+            lock = self._system.lock(temporary.lock_name(name), TTL_S, False, holder, self._on_lost)
+            lock.on_poll = partial(_check, interrupts)
+            interrupts.begin_request()
+            if not await lock.acquire(timeout=TTL_S):
+                raise Unavailable("the lock of the temporary schema was not granted in time; nothing happened")
+            self._lock = lock
+            self._settings.use_temp_schema(name)
+
+    async def discard(self) -> None:
+        """Call it outside a transaction. If the schema cannot be dropped now, the nodes do that later."""
+        lock, self._lock, own = self._lock, None, self._settings.context
+        if lock is not None:
+            self._settings.use_temp_schema("")
+            context = StatementContext(database=own.database, temp_schema=own.temp_schema)
+            drop = Statement(temporary.drop_sql(own.temp_schema), context=context)
+            with suppress(StoreError):
+                await self._system.submit(Request([drop], DROP_TIMEOUT_MS))
+            with suppress(StoreError):
+                await lock.release()
+
+
+async def _check(interrupts: Interrupts) -> bool:
+    interrupts.check_request()
+    return False

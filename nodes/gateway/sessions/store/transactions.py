@@ -1,0 +1,427 @@
+"""Keeps a session's transaction block, and the interactive transaction that it needs for its writes and locks.
+
+*Invariant*: no write is committed before the end of its block.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.gateway.base.catalog import Catalog
+from nodes.gateway.base.tasks import Future, deadline_after
+from nodes.gateway.gateway import Gateway
+from nodes.gateway.interactive import InteractiveTxn
+from nodes.gateway.one_shot import RequestOwner
+from nodes.gateway.sessions.base.channel import Channel
+from nodes.gateway.sessions.base.users import UserState
+from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks
+from nodes.gateway.sessions.store.interrupts import Interrupts
+from nodes.gateway.sessions.store.requests import Requester, decoded, priority_in
+from nodes.pgwire import settings as guc
+from nodes.pgwire.commands import SqlCommand
+from nodes.pgwire.errors import DEADLOCK_DETECTED, QUERY_CANCELED, sql_error
+from nodes.pgwire.settings import SavedSettings, SessionSettings
+from nodes.sql.time_budget import length_of
+from txstore.errors import BadRequest, Forbidden, NotSupported, OutcomeUnknown, StoreError, TooLarge
+from txstore.protocol.classifier import READ, WRITE
+from txstore.protocol.effects import Effect
+from txstore.protocol.frames import MAX_CLIENT_BYTES
+from txstore.protocol.messages import COMMIT, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.requests import (
+    Isolation,
+    Reply,
+    Request,
+    Result,
+    Statement,
+)
+
+MAX_SAVEPOINTS = 1_000
+# A shard gives up a statement's wait for a lock this long after its client was told of the timeout.
+LOCK_WAIT_GRACE_MS = 200
+COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
+
+
+class NotifyAction(NamedTuple):
+    """A LISTEN, UNLISTEN or NOTIFY waits for the commit. `size` counts its bytes and those of all earlier ones."""
+
+    command: str
+    channel: str
+    payload: str
+    size: int
+
+
+@dataclass
+class Savepoint:
+    """The block had this many `notify_actions`. `number` names the one in `txn`. It is -1 until a statement needs
+    that."""
+
+    name: str
+    settings: SavedSettings
+    notify_actions: int
+    number: int = -1
+    created_at: int = field(default_factory=time.monotonic_ns)
+
+
+class ReadScope:
+    """`snapshot` is the timestamp of its reads, once the first has chosen one that must last."""
+
+    def __init__(self, is_read_only: bool) -> None:
+        self.is_read_only = is_read_only
+        self.snapshot = 0
+
+
+class TransactionBlock(ReadScope):
+    """Without BEGIN, a block holds the statements of one query, or those until the next Sync."""
+
+    def __init__(self, settings: SavedSettings, is_read_only: bool, isolation: str, now_us: int) -> None:
+        super().__init__(is_read_only)
+        self.settings = settings
+        self.isolation = isolation
+        self.now_us = now_us
+        self.inherited_isolation = ""  # the level with which AND CHAIN has begun it
+        self.inherited_mode: bool | None = None  # likewise its `is_read_only`
+        self.is_explicit = False
+        self.is_failed = False
+        self.has_mode = False  # the client has chosen `is_read_only`
+        self.has_queried = False
+        self.has_changed_schema = False
+        self.has_deferred_triggers = False
+        self.object_ids = ""  # their checksum, once a query of the snapshot's catalogs has used some
+        self.commit_ts = 0
+        self.txn: InteractiveTxn | None = None
+        self.abort_reason: StoreError | None = None  # why the store has ended the transaction
+        self.savepoints: list[Savepoint] = []
+        self.notify_actions: list[NotifyAction] = []
+
+
+class Transactions(RequestOwner):
+    """Holds the transactions of one session. `requester` serves its statements, and `background` what goes on beside
+    them. The methods raise StoreError."""
+
+    def __init__(
+        self,
+        gateway: Gateway,
+        user: UserState,
+        settings: SessionSettings,
+        channel: Channel,
+        on_lock_lost: Callable[[], None],
+    ) -> None:
+        self.block: TransactionBlock | None = None
+        self.user = user
+        self.settings = settings
+        self.interrupts = Interrupts(user.tasks.scheduler, settings)
+        self.requester = Requester(gateway, user.tasks, user.account.id, self.interrupts)
+        self.background = Requester(gateway, user.tasks, user.account.id)
+        self.locks = AdvisoryLocks(user, settings, self.background, self.interrupts, on_lock_lost)
+        self.begun_count = 0  # of interactive transactions
+        self.write_count = 0  # of the statements that have written in them, or undone writes
+        self._channel = channel
+        self._priority = b""  # a transaction that has lost a conflict passes its priority on to the next
+
+    # -- one-shot requests
+
+    async def submit(self, request: Request, commands: Sequence[SqlCommand]) -> Reply:
+        _check_size(request.statements)
+        request.held_locks = self.locks.claims
+        self.interrupts.begin_request()
+        # The requests that have the permits may be waiting for this session's locks.
+        needs_permit = not request.held_locks and (self.block is None or self.block.txn is None)
+        if needs_permit and not (permit := self.user.requests.acquire()).is_done:
+            await self.interrupts.wait(permit)
+        try:
+            if needs_permit:
+                self.interrupts.check_request()
+                self.user.check_memory_limit()  # the results of those before it may have used up the memory
+            return await self.requester.submit(request, self)
+        except StoreError as error:
+            raise commands[max(0, min(error.info.statement, len(commands) - 1))].locate_error(error) from None
+        finally:
+            if needs_permit:
+                self.user.requests.release()
+
+    def as_write(self, request: Request) -> Request:
+        return replace(request, key=self.settings[guc.IDEMPOTENCY_KEY], conditions=self.locks.fence)
+
+    def on_attempt(self, id: str) -> None:
+        self._channel.announce(id)
+
+    async def current_catalog(self) -> Catalog:
+        """Returns the node's catalog once that has all commits so far."""
+        gateway = self.requester.gateway
+        self.interrupts.begin_request()
+        await self.interrupts.wait(
+            gateway.statements.refresh_catalog(deadline_after(gateway.host.now, self.settings.timeout_ms))
+        )
+        return gateway.catalog
+
+    # -- the interactive transaction
+
+    async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
+        self.require_writer()  # the user may have lost that right since BEGIN
+        if command.kind != READ:
+            self.locks.keep_for_transaction()
+        if self.settings[guc.IDEMPOTENCY_KEY] and command.kind != READ:
+            hint = "Send its statements in one query without parameters, or one statement without RETURNING."
+            raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
+        _check_size([statement])
+        try:
+            self.interrupts.begin_request()
+            txn = block.txn or await self._begin(block)
+            if block.savepoints:
+                await self._prepare_savepoints(block, txn, statement)
+            return decoded(await self.interrupts.wait(self._call(txn, RUN, [statement])))
+        except StoreError as error:
+            self._priority = priority_in(error) or self._priority
+            is_running = error.info.sqlstate == QUERY_CANCELED and isinstance(error, BadRequest)
+            if is_running and not (block.savepoints and self.interrupts.has_timed_out):
+                self._end(block)
+                reason = "the transaction was rolled back, because its statement was cancelled"
+                block.abort_reason = sql_error("40000", reason)
+            raise command.locate_error(error) from None
+
+    async def _begin(self, block: TransactionBlock) -> InteractiveTxn:
+        priority = self._priority
+        self._priority = b""
+        block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority)
+        self.begun_count += 1
+        self.interrupts.check_request()
+        return txn
+
+    async def _prepare_savepoints(self, block: TransactionBlock, txn: InteractiveTxn, statement: Statement) -> None:
+        """Only a rollback of the whole transaction can stop a step. So after a timeout, this one goes on until the
+        shards give it up, and ROLLBACK TO waits for that."""
+        wait_ms = self.settings.request_timeout_ms + LOCK_WAIT_GRACE_MS
+        statement.lock_timeout_ms = min(statement.lock_timeout_ms or wait_ms, wait_ms)
+        if waiting := [each for each in block.savepoints if each.number < 0]:
+            number = max([each.number for each in block.savepoints]) + 1
+            await self._call(txn, SAVEPOINT, [], str(number))
+            for each in waiting:
+                each.number = number
+
+    def _call(self, txn: InteractiveTxn, op: int, statements: list[Statement], name: str = "") -> Future[Any]:
+        """The gateway's idle timeout still ends the transaction of a mere reader, whose locks would stop the
+        writers."""
+        txn.may_idle = self.user.account.may_hold_locks or self.isolation != Isolation.SERIALIZABLE.value
+        message = TxnRequest(0, txn.id, op, 0, statements, name, self.settings.timeout_ms)
+        message.held_locks = self.locks.claims
+        message.lock_timeout_ms = self.settings.timeouts_ms[guc.LOCK_TIMEOUT]
+        return self.requester.call(txn, message)
+
+    async def reserve_lock(self, request: Effect) -> None:
+        self.require_writer()
+        txn = self.block.txn if self.block else None
+        try:
+            await self.locks.reserve(request, txn)
+        except StoreError as error:
+            self._priority = priority_in(error) or self._priority
+            if txn is not None and error.info.sqlstate == DEADLOCK_DETECTED:
+                self.current_block().abort_reason = error
+            raise
+
+    # -- modes
+
+    @property
+    def has_begun(self) -> bool:
+        """Returns whether BEGIN or an earlier statement binds the next one to the block."""
+        if (block := self.block) is None:
+            return False
+        has_run = block.txn or block.snapshot or block.abort_reason or block.notify_actions
+        return block.is_explicit or block.has_mode or bool(has_run)
+
+    @property
+    def is_read_only(self) -> bool:
+        """Returns whether the next statement is."""
+        return self.block.is_read_only if self.block is not None and self.has_begun else self._is_read_only_by_default()
+
+    def _is_read_only_by_default(self) -> bool:
+        return self._must_only_read() or self.settings[guc.READ_ONLY] == "on"
+
+    def _must_only_read(self) -> bool:
+        return bool(self.settings.reads_past or self.settings[guc.SHARD] or not self.user.account.may_write)
+
+    def require_writer(self) -> None:
+        if not self.user.account.may_write:
+            raise Forbidden(f'the user "{self.user.account.name}" may not write: that requires the group writers')
+
+    def check_writable(self, command: SqlCommand) -> None:
+        self.require_writer()
+        if self.is_read_only:
+            raise sql_error("25006", f"cannot execute {command.tag.removesuffix(' 0')} in a read-only transaction")
+
+    # -- blocks
+
+    def current_block(self) -> TransactionBlock:
+        """Returns the block, which it opens if necessary."""
+        if self.block is None:
+            self.block = TransactionBlock(
+                self.settings.saved(),
+                self._is_read_only_by_default(),
+                self.isolation,
+                self.user.tasks.env.clock_ms() * 1000,
+            )
+        elif not self.has_begun:
+            self.block.is_read_only = self._is_read_only_by_default()
+        return self.block
+
+    @property
+    def isolation(self) -> str:
+        return self.settings[guc.DEFAULT_ISOLATION] if self.block is None else self.block.isolation
+
+    @property
+    def is_read_committed(self) -> bool:
+        return guc.ISOLATION_LEVELS[self.isolation] is Isolation.READ_COMMITTED
+
+    def set_isolation(self, level: str) -> None:
+        block = self.current_block()
+        if level != block.isolation and block.has_queried:
+            raise sql_error("25001", "SET TRANSACTION ISOLATION LEVEL must be called before any query")
+        if level != block.isolation and block.savepoints:
+            raise sql_error("25001", "SET TRANSACTION ISOLATION LEVEL must not be called in a subtransaction")
+        block.isolation = level
+
+    def set_read_only(self, is_read_only: bool) -> None:
+        block = self.current_block()
+        if block.is_read_only != is_read_only and (block.txn or block.snapshot or block.savepoints):
+            if is_read_only:
+                raise NotSupported("READ ONLY after a query or a savepoint: say it at the start of the transaction")
+            raise sql_error("25001", "transaction read-write mode must be set before any query")
+        block.is_read_only, block.has_mode = is_read_only or self._must_only_read(), True
+
+    def use_historical_snapshot(self) -> None:
+        """Makes the block read-only, after a setting has chosen its snapshot."""
+        if self.block is not None and (self.block.txn or self.block.snapshot or self.block.savepoints):
+            raise sql_error("25001", "the snapshot must be chosen before any query or savepoint of the transaction")
+        if self.block is not None:
+            self.block.is_read_only = True
+
+    async def commit(self, last: Sequence[Statement] = ()) -> bool:
+        """Ends the block with the `last` writes. Returns False if it had failed, and was rolled back instead."""
+        block = self.current_block()
+        if block.is_failed:
+            self.roll_back()
+            return False
+        try:
+            await self._commit(block, last)
+        except StoreError:
+            self.settings.restore(block.settings)
+            raise
+        finally:
+            self.block = None
+            self.settings.end_transaction()
+        return True
+
+    async def _commit(self, block: TransactionBlock, last: Sequence[Statement]) -> None:
+        if block.txn is None and not last:
+            return
+        try:
+            self.require_writer()
+            if block.txn is None:
+                request = Request(list(last), self.settings.timeout_ms, conditions=self.locks.fence)
+                reply = await self.submit(request, [COMMIT_COMMAND])
+            else:
+                reply = await self._commit_txn(block.txn, last)
+        except StoreError as error:
+            self._priority = priority_in(error)
+            self._end(block)
+            block.abort_reason = error
+            raise
+        self.interrupts.clear_pending()
+        self.settings.note_commit(reply.id)
+        block.commit_ts = reply.commit_ts
+        block.txn = None
+
+    async def _commit_txn(self, txn: InteractiveTxn, last: Sequence[Statement]) -> Reply:
+        if last:
+            await self._call(txn, RUN, list(last))
+        self.interrupts.begin_commit()
+        self._channel.announce(txn.id)
+        try:
+            reply: Reply = await self.interrupts.wait(
+                self._call(txn, COMMIT, self.locks.fence), partial(self._fence, txn)
+            )
+            return reply
+        except OutcomeUnknown as error:
+            failure = error
+        return await self.requester.resolve(txn.id, failure)
+
+    def _fence(self, txn: InteractiveTxn, error: StoreError) -> None:
+        self.requester.gateway.interactive.on_fenced(txn.txn)
+        if not txn.is_done:
+            self.requester.status(txn.id, fence=True)
+
+    async def fail(self) -> None:
+        """Marks the block as failed. It loses its locks at once, unless it can still go back to a savepoint."""
+        if self.block is not None:
+            self.block.is_failed = True
+            if not self.block.savepoints:
+                self._end(self.block)
+                await self.locks.release(is_xact=True)
+
+    def roll_back(self) -> None:
+        block, self.block = self.block, None
+        if block is not None:
+            self.settings.restore(block.settings)
+            self.settings.end_transaction()
+            self._end(block)
+
+    def _end(self, block: TransactionBlock) -> None:
+        if block.txn is not None:
+            self.requester.roll_back(block.txn)
+            block.txn = None
+
+    # -- savepoints
+
+    def save(self, name: str) -> None:
+        block = self._explicit("SAVEPOINT")
+        if len(block.savepoints) >= MAX_SAVEPOINTS:
+            raise TooLarge(f"a transaction has at most {MAX_SAVEPOINTS} savepoints: release some")
+        block.savepoints.append(Savepoint(name, self.settings.saved(), len(block.notify_actions)))
+
+    def release(self, name: str) -> None:
+        block = self._explicit("RELEASE SAVEPOINT")
+        del block.savepoints[_savepoint_index(block, name) :]
+
+    async def roll_back_to(self, name: str) -> int:
+        """Returns the time at which the savepoint was made."""
+        block = self._explicit("ROLLBACK TO SAVEPOINT")
+        del block.savepoints[_savepoint_index(block, name) + 1 :]
+        if block.txn is not None and block.txn.is_busy:
+            await block.txn.end_of_call()
+        if block.abort_reason is not None:
+            raise block.abort_reason
+        savepoint = block.savepoints[-1]
+        self.settings.restore(savepoint.settings)
+        if block.txn is not None and savepoint.number >= 0:
+            await self._call(block.txn, ROLLBACK_TO, [], str(savepoint.number))
+            self.write_count += 1
+        del block.notify_actions[savepoint.notify_actions :]
+        block.is_failed = False
+        return savepoint.created_at
+
+    def _explicit(self, command: str) -> TransactionBlock:
+        if self.block is None or not self.block.is_explicit:
+            raise sql_error("25P01", f"{command} can only be used in transaction blocks")
+        return self.block
+
+
+def _savepoint_index(block: TransactionBlock, name: str) -> int:
+    for index in reversed(range(len(block.savepoints))):
+        if block.savepoints[index].name == name:
+            return index
+    raise sql_error("3B001", f'savepoint "{name}" does not exist')
+
+
+def _check_size(statements: list[Statement]) -> None:
+    """Workers and shards take no more from a session than any other client could send."""
+    characters = 0
+    for statement in statements:
+        characters += len(statement.sql) + len(statement.session) + length_of(statement.params)
+    if characters > MAX_CLIENT_BYTES // 4 and (size := len(msgspec.msgpack.encode(statements))) > MAX_CLIENT_BYTES:
+        raise TooLarge(f"the request has {size} bytes; at most {MAX_CLIENT_BYTES} are allowed")

@@ -1,0 +1,70 @@
+"""Looks up the enums, composite types and domains behind the ids that a session's messages have.
+
+An id never gets another definition, except for more labels of an enum. So a session asks only once for each.
+Only the row type of a table or a view may change, so each statement asks for it again. Another session may rename a
+type, so queries refer to it by its id. The session forgets all after its own DDL, and after an error.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from nodes.gateway.sessions.base.users import MeteredDict, UserState
+from nodes.gateway.sessions.store.runner import StatementRunner
+from nodes.pgwire import types
+from nodes.pgwire.commands import split
+from nodes.pgwire.types import UserType
+from txstore.errors import NotSupported
+from txstore.protocol.requests import FIRST_EXTENSION_TYPE_ID, FIRST_TYPE_ID, TYPE_BY_ID
+
+MAX_PARTS = 2_000  # each statement builds their converters on the event loop
+
+(_DEFINITIONS,) = split("""SELECT coalesce(json_object_agg(oid, json_build_array(format_type(oid, NULL),
+    CASE WHEN typelem <> 0 THEN 'a' ELSE typtype END,
+    ARRAY(SELECT atttypid::int8 FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0 ORDER BY attnum)
+        || array_remove(ARRAY[typelem::int8, typbasetype::int8], 0),
+    EXISTS (SELECT FROM pg_class WHERE reltype IN (t.oid, typelem) AND relkind <> 'c'))), '{}')
+FROM pg_type AS t WHERE oid = ANY ($1::text::oid[])""")
+
+
+class UserTypeCache:
+    """Caches the type definitions of one session. The coroutines raise StoreError."""
+
+    def __init__(self, user: UserState, runner: StatementRunner) -> None:
+        self._runner = runner
+        self._cache: MeteredDict[UserType] = MeteredDict(user)
+
+    def clear(self) -> None:
+        self._cache.clear()
+
+    async def casts(self, oids: Sequence[int], is_ddl: bool = False) -> list[str]:
+        """Returns the SQL for each type, or "" if it is unknown. Only DDL needs the names that they have now."""
+        if is_ddl:
+            self.clear()
+        found = {
+            oid: each.sql if is_ddl or oid >= FIRST_EXTENSION_TYPE_ID else f"{TYPE_BY_ID}{oid}"
+            for oid, each in (await self._definitions(oids)).items()
+        }
+        return [found.get(oid) or types.cast_to(oid) for oid in oids]
+
+    async def with_parts(self, oids: Iterable[int]) -> dict[int, UserType]:
+        """Returns the user's types among these, and those that they consist of."""
+        found: dict[int, UserType] = {}
+        for _ in range(types.MAX_DEPTH):
+            if not (new := await self._definitions(oids)):
+                break
+            found |= new
+            if sum([len(each.parts) for each in found.values()]) > MAX_PARTS:
+                raise NotSupported(f"the binary format of types with over {MAX_PARTS} fields: use the text format")
+            oids = {part for each in new.values() for part in each.parts} - found.keys()
+        return found
+
+    async def _definitions(self, oids: Iterable[int]) -> dict[int, UserType]:
+        user_oids = {oid for oid in oids if oid >= FIRST_TYPE_ID}
+        if missing := [str(oid) for oid in user_oids if (hit := self._cache.get(str(oid))) is None or hit.may_change]:
+            answer = await self._runner.evaluate(_DEFINITIONS, [f"{{{','.join(missing)}}}"])
+            for key, each in msgspec.json.decode(answer or "", type=dict[str, UserType]).items():
+                self._cache.put(key, each, len(each.sql) + 40 * len(each.parts))
+        return {oid: hit for oid in user_oids if (hit := self._cache.get(str(oid))) is not None}

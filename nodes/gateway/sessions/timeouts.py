@@ -1,0 +1,55 @@
+"""Ends a session that is idle, or in one transaction, for longer than its settings allow.
+
+The statement timeout is in store/interrupts.py, and the shards enforce the lock timeout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from nodes.environment import Environment
+from nodes.gateway.base.tasks import Canceller
+from nodes.pgwire.settings import IDLE_IN_TRANSACTION, IDLE_SESSION, TRANSACTION_TIMEOUT, SessionSettings
+
+_ERRORS = {
+    IDLE_IN_TRANSACTION: ("terminating connection due to idle-in-transaction timeout", "25P03"),
+    IDLE_SESSION: ("terminating connection due to idle-session timeout", "57P05"),
+    TRANSACTION_TIMEOUT: ("terminating connection due to transaction timeout", "25P04"),
+}
+
+
+class SessionTimeouts:
+    """Keeps a timer for each of these settings. `terminate` takes a message and a sqlstate."""
+
+    def __init__(self, env: Environment, settings: SessionSettings, terminate: Callable[[str, str], None]) -> None:
+        self._settings, self._terminate = settings, terminate
+        self._env = env
+        self._timers: dict[str, Canceller] = {}
+
+    def on_statement(self) -> None:
+        if self._timers:
+            self._stop(IDLE_IN_TRANSACTION)
+            self._stop(IDLE_SESSION)
+        self._start(TRANSACTION_TIMEOUT)
+
+    def on_idle(self, is_in_transaction: bool) -> None:
+        if is_in_transaction:
+            self._start(TRANSACTION_TIMEOUT)  # the last statement may have set it
+        self._start(IDLE_IN_TRANSACTION if is_in_transaction else IDLE_SESSION)
+
+    def stop(self) -> None:
+        """Call it when a transaction or the session ends."""
+        while self._timers:
+            self._timers.popitem()[1]()
+
+    def _start(self, name: str) -> None:
+        """As in PostgreSQL, a running timer keeps its time, unless the setting has become 0."""
+        if not (ms := self._settings.timeouts_ms[name]):
+            self._stop(name)
+        elif name not in self._timers:
+            self._timers[name] = self._env.call_later(ms, partial(self._terminate, *_ERRORS[name]))
+
+    def _stop(self, name: str) -> None:
+        if name in self._timers:
+            self._timers.pop(name)()

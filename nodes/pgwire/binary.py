@@ -1,0 +1,399 @@
+"""Converts between the text format of values, which the nodes use, and PostgreSQL's binary format.
+
+The layouts are those of PostgreSQL's `send` and `recv` functions. psycopg has such converters, but they trust their
+input, and their Python values lose months and infinities.
+
+*Left out*: geometric types, bit strings, anonymous records, and the types of full-text search.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import struct
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from datetime import datetime, time, timedelta
+from decimal import Decimal
+from functools import cache, partial
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from nodes.pgwire import messages, types
+from nodes.pgwire.encodings import Encoding
+from nodes.pgwire.errors import sql_error
+from nodes.pgwire.messages import MessageReader
+from nodes.pgwire.types import UserType
+from txstore.errors import NotSupported, TooLarge
+from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.requests import FIRST_TYPE_ID
+
+MALFORMED = "22P03"
+
+_EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (a TIMESTAMPTZ counts from this time in UTC)
+_MICROSECOND, _DAY, _CYCLE = timedelta(microseconds=1), timedelta(days=1), timedelta(days=146_097)
+_SPECIAL_NUMERICS = {"NaN": 0xC000, "Infinity": 0xD000, "-Infinity": 0xF000}
+_INTERVAL = re.compile(r"(?:(\S+) years? ?)?(?:(\S+) mons? ?)?(?:(\S+) days? ?)?(?:([+-]?)(\d+):(\d+):(\S+))?")
+_INFINITE_INTERVALS = {"infinity": (2**63 - 1, 2**31 - 1, 2**31 - 1), "-infinity": (-(2**63), -(2**31), -(2**31))}
+_ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*+"|[^{},"]++', re.S)
+_ESCAPED = re.compile(r"\\(.)", re.S)
+_EMPTY, _HAS_LOWER, _HAS_UPPER, _NO_LOWER, _NO_UPPER = 1, 2, 4, 8, 16  # the flags of a range
+_RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
+_MULTIRANGES = {4451: 3904, 4532: 3906, 4533: 3908, 4534: 3910, 4535: 3912, 4536: 3926}
+_RANGE = re.compile(r"[\[(][^\])]*+.")
+_FIELD = re.compile(r'((?>"[^"]*+")++|[^,)]*+)[,)]')
+_DOUBLED = re.compile(r'(["\\])\1')
+_TEXTS, _JSONB = (18, 19, 25, 114, 142, 1042, 1043, types.VOID), 3802
+_SAME_LAYOUTS = {"citext": types.TEXT, **dict.fromkeys(("ltree", "lquery", "ltxtquery"), _JSONB)}
+_HSTORE_PART = re.compile(r'"((?:[^"\\]|\\.)*+)"|NULL', re.S)
+_MAX_DIMENSIONS, _MAX_ZEROS, _MAX_GROWTH, _MAX_CHARACTERS = 6, 100, 10, MAX_ROW_BYTES
+
+
+class BinaryCodec(NamedTuple):
+    pack: Callable[[str], bytes]
+    unpack: Callable[[bytes], str]
+
+
+def _number_codec(layout: str, parse: Callable[[str], Any]) -> BinaryCodec:
+    form = struct.Struct(f">{layout}")
+    return BinaryCodec(lambda text: form.pack(parse(text)), lambda data: str(form.unpack(data)[0]))
+
+
+def _since_epoch(text: str) -> timedelta:
+    """Python knows only the years 1 to 9999, but the calendar repeats every 400 years."""
+    digits, _, rest = text.removesuffix(" BC").partition("-")
+    if len(digits) < 4:
+        raise ValueError("the date is not in ISO 8601")
+    cycles, year = divmod((1 - int(digits) if text.endswith(" BC") else int(digits)) - _EPOCH.year, 400)
+    moment = datetime.fromisoformat(f"{_EPOCH.year + year}-{rest}")
+    return moment.replace(tzinfo=None) - _EPOCH - (moment.utcoffset() or timedelta()) + cycles * _CYCLE
+
+
+def _datetime_codec(layout: str, unit: timedelta, suffix: str = "") -> BinaryCodec:
+    form = struct.Struct(f">{layout}")
+    end = 1 << 8 * form.size - 1
+    infinite = {"infinity": end - 1, "-infinity": -end}
+    keywords = {value: word for word, value in infinite.items()}
+
+    def pack(text: str) -> bytes:
+        if text in infinite:
+            return form.pack(infinite[text])
+        return form.pack(_since_epoch(text) // unit)
+
+    def unpack(data: bytes) -> str:
+        (count,) = form.unpack(data)
+        return keywords.get(count) or f"{_EPOCH + count * unit}{suffix}"
+
+    return BinaryCodec(pack, unpack)
+
+
+def _micros(hours: str, minutes: str, seconds: str) -> int:
+    return (int(hours) * 60 + int(minutes)) * 60_000_000 + int(Decimal(seconds) * 1_000_000)
+
+
+def _unpack_time(data: bytes) -> str:
+    since = struct.unpack(">q", data)[0] * _MICROSECOND
+    if not timedelta() <= since <= _DAY:
+        raise ValueError("the time is out of range")
+    return "24:00:00" if since == _DAY else str((_EPOCH + since).time())
+
+
+def _pack_zoned_time(text: str) -> bytes:
+    clock = re.split("[+-]", text)[0]
+    offset = time.fromisoformat(f"00:00{text[len(clock) :]}").utcoffset() or timedelta()
+    return struct.pack(">qi", _micros(*clock.split(":")), -int(offset.total_seconds()))
+
+
+def _unpack_zoned_time(data: bytes) -> str:
+    (west,) = struct.unpack(">i", data[8:])
+    return f"{_unpack_time(data[:8])}{'-' if west > 0 else '+'}{timedelta(seconds=abs(west))}"
+
+
+def _pack_interval(text: str) -> bytes:
+    if text in _INFINITE_INTERVALS:
+        return struct.pack(">qii", *_INFINITE_INTERVALS[text])
+    if (found := _INTERVAL.fullmatch(text)) is None:
+        raise ValueError("the interval has another style")
+    years, months, days, sign, *clock = found.groups("0")
+    return struct.pack(">qii", _micros(*clock) * (-1 if sign == "-" else 1), int(days), int(years) * 12 + int(months))
+
+
+def _unpack_interval(data: bytes) -> str:
+    micros, days, months = fields = struct.unpack(">qii", data)
+    finite = f"{months:+} months {days:+} days {micros:+} microseconds"  # in the SQL standard, one sign counts for all
+    return next((word for word, each in _INFINITE_INTERVALS.items() if each == fields), finite)
+
+
+def _pack_numeric(text: str) -> bytes:
+    """The digits have the base 10,000, and `weight` is the power of the first one."""
+    if text in _SPECIAL_NUMERICS:
+        return struct.pack(">HhHH", 0, 0, _SPECIAL_NUMERICS[text], 0)
+    whole, _, fraction = text.removeprefix("-").partition(".")
+    decimal_digits = "0" * (-len(whole) % 4) + whole + fraction + "0" * (-len(fraction) % 4)
+    digits = [int(decimal_digits[at : at + 4]) for at in range(0, len(decimal_digits), 4)]
+    used = [at for at, digit in enumerate(digits) if digit]
+    digits, weight = (digits[used[0] : used[-1] + 1], (len(whole) - 1) // 4 - used[0]) if used else ([], 0)
+    return struct.pack(f">HhHH{len(digits)}H", len(digits), weight, 0x4000 * (text[0] == "-"), len(fraction), *digits)
+
+
+def _unpack_numeric(data: bytes) -> str:
+    """The text has an exponent, so that a few bytes cannot grow to a hundred thousand zeros."""
+    count, weight, sign, scale = struct.unpack(">HhHH", data[:8])
+    digits = struct.unpack(f">{count}H", data[8:])
+    if special := next((word for word, each in _SPECIAL_NUMERICS.items() if each == sign), ""):
+        return special
+    if sign not in (0, 0x4000) or max(digits, default=0) > 9999:
+        raise ValueError("the sign or a digit is invalid")
+    decimal_digits, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
+    if scale or exponent < 0:  # the last digit must be the last one that is shown
+        if (zeros := exponent + scale if digits else 0) > _MAX_ZEROS:
+            raise NotSupported(f"a binary NUMERIC that ends in over {_MAX_ZEROS} zeros: send it as text")
+        decimal_digits, exponent = decimal_digits + "0" * zeros if zeros >= 0 else decimal_digits[:zeros], -scale
+    return f"{'-' if sign else ''}{decimal_digits or 0}e{exponent}"
+
+
+def _pack_address(is_network: bool, text: str) -> bytes:
+    found = ipaddress.ip_interface(text)
+    family = 2 if found.version == 4 else 3
+    return bytes([family, found.network.prefixlen, is_network, len(found.packed)]) + found.packed
+
+
+def _unpack_jsonb(encoding: Encoding, data: bytes) -> str:
+    if data[:1] != b"\1":
+        raise ValueError("the version of the format is unknown")
+    return encoding.decode(data[1:])
+
+
+def _too_long() -> TooLarge:
+    return TooLarge(f"a binary value has a text of over {_MAX_CHARACTERS} characters, or {_MAX_GROWTH} times its size")
+
+
+def _join_limited(texts: Iterable[str], data: bytes) -> str:
+    """Joins the parts of the value `data`. Each level of nesting doubles their quotes, so it limits their length."""
+    found, room = [], min(_MAX_GROWTH * len(data), _MAX_CHARACTERS)
+    for text in texts:
+        if (room := room - len(text)) < 0:
+            raise _too_long()
+        found.append(text)
+    return ",".join(found)
+
+
+def _quoted(text: str) -> str:
+    if len(text) > _MAX_CHARACTERS:
+        raise _too_long()
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def _pack_range(element: BinaryCodec, text: str) -> bytes:
+    if text == "empty":
+        return bytes([_EMPTY])
+    lower, upper = (each.strip('"') for each in text[1:-1].split(","))
+    flags = _HAS_LOWER * (text[0] == "[") | _HAS_UPPER * (text[-1] == "]") | _NO_LOWER * (not lower)
+    return bytes([flags | _NO_UPPER * (not upper)]) + messages.cells([element.pack(x) for x in (lower, upper) if x])
+
+
+def _unpack_range(element: BinaryCodec, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
+    flags = fields.take(1)[0]
+    if flags & _EMPTY:
+        return "empty"
+    bounds = ["" if flags & no else _quoted(element.unpack(fields.cell() or b"")) for no in (_NO_LOWER, _NO_UPPER)]
+    fields.end()
+    return f"{'[' if flags & _HAS_LOWER else '('}{','.join(bounds)}{']' if flags & _HAS_UPPER else ')'}"
+
+
+def _pack_multirange(element: BinaryCodec, text: str) -> bytes:
+    ranges = [element.pack(each[0]) for each in _RANGE.finditer(text)]
+    return len(ranges).to_bytes(4, "big") + messages.cells(ranges)
+
+
+def _unpack_multirange(element: BinaryCodec, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
+    ranges = [element.unpack(fields.cell() or b"") for _ in range(fields.integer())]
+    fields.end()
+    return "{" + ",".join(ranges) + "}"
+
+
+def _pack_array(oid: int, element: BinaryCodec, text: str) -> bytes:
+    start, values, depth = text.index("{"), list[bytes | None](), 0
+    counts = [0] * (_MAX_DIMENSIONS + 2)  # of the lists or values that begin at each depth
+    for token in (each[0] for each in _ARRAY_TOKEN.finditer(text, start)):  # findall would keep the GIL
+        counts[depth] += token != "}"
+        depth += (token == "{") - (token == "}")
+        if token[0] == '"':
+            values.append(element.pack(_ESCAPED.sub(r"\1", token[1:-1])))
+        elif token not in ("{", "}"):
+            values.append(None if token == "NULL" else element.pack(token))
+    sizes = [counts[at + 1] // counts[at] for at in range(_MAX_DIMENSIONS) if counts[at + 1]]
+    lbounds = [int(each) for each in re.findall(r"\[(-?\d+)", text[:start])] or [1] * len(sizes)
+    shape = b"".join([struct.pack(">ii", *each) for each in zip(sizes, lbounds, strict=True)])
+    return struct.pack(">iiI", len(sizes), None in values, oid) + shape + messages.cells(values)
+
+
+def _oid_mismatch(actual: int, oid: int) -> bool:
+    """As in PostgreSQL, only built-in types must match. asyncpg sends a domain under the id of its base type."""
+    return actual != oid and max(actual, oid) < FIRST_TYPE_ID
+
+
+def _unpack_array(oid: int, element: BinaryCodec, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
+    dimensions, _, actual = fields.integer(), fields.integer(), fields.integer()
+    if not 0 <= dimensions <= _MAX_DIMENSIONS or _oid_mismatch(actual, oid):
+        raise ValueError("the dimensions or the type of the elements are wrong")
+    shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
+
+    def read(depth: int) -> str:
+        if depth < dimensions:
+            return "{" + _join_limited((read(depth + 1) for _ in range(shape[depth][0])), data) + "}"
+        cell = fields.cell()
+        return "NULL" if cell is None else _quoted(element.unpack(cell))
+
+    text = read(0) if shape and min(shape)[0] > 0 else "{}"
+    fields.end()
+    if text == "{}" or all(first == 1 for _, first in shape):
+        return text
+    return "".join([f"[{first}:{first + size - 1}]" for size, first in shape]) + f"={text}"
+
+
+def _pack_record(fields: Sequence[tuple[int, BinaryCodec]], text: str) -> bytes:
+    parts, values = [len(fields).to_bytes(4, "big")], _FIELD.finditer(text, 1) if fields else ()
+    for (oid, codec), found in zip(fields, values, strict=True):
+        value = _DOUBLED.sub(r"\1", found[1][1:-1]) if found[1].startswith('"') else found[1] or None
+        parts += [oid.to_bytes(4, "big"), messages.cells([None if value is None else codec.pack(value)])]
+    return b"".join(parts)
+
+
+def _unpack_record(fields: Sequence[tuple[int, BinaryCodec]], data: bytes) -> str:
+    reader = MessageReader(data, MALFORMED)
+    if reader.integer() != len(fields):
+        raise ValueError("the number of fields is wrong")
+
+    def read(oid: int, codec: BinaryCodec) -> str:
+        if _oid_mismatch(reader.integer(), oid):
+            raise ValueError("the type of a field is wrong")
+        cell = reader.cell()
+        return "" if cell is None else _quoted(codec.unpack(cell))
+
+    text = _join_limited((read(*each) for each in fields), data)
+    reader.end()
+    return f"({text})"
+
+
+_CODECS = {
+    16: BinaryCodec(lambda text: bytes([text == "t"]), lambda data: "t" if struct.unpack("?", data)[0] else "f"),
+    17: BinaryCodec(lambda text: bytes.fromhex(text[2:]), lambda data: f"\\x{data.hex()}"),
+    20: _number_codec("q", int),
+    21: _number_codec("h", int),
+    23: _number_codec("i", int),
+    **dict.fromkeys((26, 28), _number_codec("I", int)),
+    **{
+        oid: BinaryCodec(partial(_pack_address, oid == 650), lambda data: f"{ipaddress.ip_address(data[4:])}/{data[1]}")
+        for oid in (650, 869)
+    },
+    700: _number_codec("f", float),
+    701: _number_codec("d", float),
+    829: BinaryCodec(lambda text: bytes.fromhex(text.replace(":", "")), lambda data: data.hex(":")),
+    1082: _datetime_codec("i", _DAY),
+    1083: BinaryCodec(lambda text: struct.pack(">q", _micros(*text.split(":"))), _unpack_time),
+    1114: _datetime_codec("q", _MICROSECOND),
+    1184: _datetime_codec("q", _MICROSECOND, "+00"),
+    1186: BinaryCodec(_pack_interval, _unpack_interval),
+    1266: BinaryCodec(_pack_zoned_time, _unpack_zoned_time),
+    1700: BinaryCodec(_pack_numeric, _unpack_numeric),
+    2950: BinaryCodec(lambda text: UUID(text).bytes, lambda data: str(UUID(bytes=data))),
+}
+
+
+def _array(oid: int, element: BinaryCodec) -> BinaryCodec:
+    return BinaryCodec(partial(_pack_array, oid, element), partial(_unpack_array, oid, element))
+
+
+@cache
+def _built_in(oid: int, encoding: Encoding) -> BinaryCodec:
+    if oid in _TEXTS:
+        return BinaryCodec(encoding.encode, encoding.decode)
+    if oid == _JSONB:
+        return BinaryCodec(lambda text: b"\1" + encoding.encode(text), partial(_unpack_jsonb, encoding))
+    if oid in _RANGES:
+        element = _built_in(_RANGES[oid], encoding)
+        return BinaryCodec(partial(_pack_range, element), partial(_unpack_range, element))
+    if oid in _MULTIRANGES:
+        element = _built_in(_MULTIRANGES[oid], encoding)
+        return BinaryCodec(partial(_pack_multirange, element), partial(_unpack_multirange, element))
+    if oid in types.ELEMENTS:
+        return _array(types.ELEMENTS[oid], _built_in(types.ELEMENTS[oid], encoding))
+    if oid not in _CODECS:
+        raise NotSupported(f"the binary format of the type {types.NAMES.get(oid, oid)}: cast the value to text")
+    return _CODECS[oid]
+
+
+def _of_extension(name: str, encoding: Encoding) -> BinaryCodec:
+    if name == "hstore":
+        return BinaryCodec(partial(_pack_hstore, encoding), partial(_unpack_hstore, encoding))
+    if name not in _SAME_LAYOUTS:
+        raise NotSupported(f"the binary format of the type {name}: cast the value to text")
+    return _built_in(_SAME_LAYOUTS[name], encoding)
+
+
+def _pack_hstore(encoding: Encoding, text: str) -> bytes:
+    parts = [each[1] for each in _HSTORE_PART.finditer(text)]
+    values = [None if each is None else encoding.encode(_ESCAPED.sub(r"\1", each)) for each in parts]
+    return (len(values) // 2).to_bytes(4, "big") + messages.cells(values)
+
+
+def _unpack_hstore(encoding: Encoding, data: bytes) -> str:
+    fields = MessageReader(data, MALFORMED)
+
+    def read() -> str:
+        key, value = fields.cell(), fields.cell()
+        if key is None:
+            raise ValueError("a key is NULL")
+        return f"{_quoted(encoding.decode(key))}=>{'NULL' if value is None else _quoted(encoding.decode(value))}"
+
+    text = _join_limited((read() for _ in range(fields.integer())), data)
+    fields.end()
+    return text
+
+
+class BinaryCodecs:
+    """Converts the values of one statement, which may have these `user_types`. The methods raise BadRequest."""
+
+    def __init__(self, encoding: Encoding, user_types: Mapping[int, UserType]) -> None:
+        self.encoding, self._user_types = encoding, user_types
+        self._cache: dict[tuple[int, int], BinaryCodec] = {}
+
+    def packer(self, oid: int) -> Callable[[str], bytes]:
+        """Returns the function that converts PostgreSQL's text of a value."""
+        pack = self._codec(oid).pack
+
+        def packed(text: str) -> bytes:
+            try:
+                return pack(text)
+            except (ValueError, OverflowError):
+                advice = "cast it to text, or RESET DateStyle and IntervalStyle"
+                raise NotSupported(f"the binary format of the value {text!r:.60}: {advice}") from None
+
+        return packed
+
+    def unpacked(self, oid: int, data: bytes) -> str:
+        """Returns a text that PostgreSQL reads as this value."""
+        try:
+            return self._codec(oid).unpack(data)
+        except (ValueError, IndexError, OverflowError, struct.error) as error:
+            raise sql_error(MALFORMED, f"incorrect binary data format for the type {oid}: {error}") from None
+
+    def _codec(self, oid: int, depth: int = 0) -> BinaryCodec:
+        if oid not in self._user_types or depth >= types.MAX_DEPTH:
+            return _built_in(oid, self.encoding)
+        if (oid, depth) not in self._cache:
+            self._cache[oid, depth] = self._user_codec(self._user_types[oid], depth)
+        return self._cache[oid, depth]
+
+    def _user_codec(self, type: UserType, depth: int) -> BinaryCodec:
+        parts = [(part, self._codec(part, depth + 1)) for part in type.parts]
+        if type.kind == types.COMPOSITE:
+            return BinaryCodec(partial(_pack_record, parts), partial(_unpack_record, parts))
+        if type.kind == types.BASE:
+            return _of_extension(type.sql.rpartition(".")[2], self.encoding)
+        if type.kind == types.ARRAY:
+            return _array(*parts[0])
+        return parts[0][1] if type.kind == types.DOMAIN else _built_in(types.TEXT, self.encoding)

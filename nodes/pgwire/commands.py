@@ -1,0 +1,253 @@
+"""Splits a client's text into commands, and finds out who runs each: the store, or the session itself."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import pairwise
+from sys import getsizeof
+from typing import Any
+
+import msgspec
+
+from nodes.pgwire.errors import sql_error
+from txstore.errors import NotSupported, StoreError, TooLarge
+from txstore.protocol.classifier import DDL, READ, UTILITY, classify, creates_temporary, locks_rows
+from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
+
+MAX_CHARACTERS, MAX_PARAMETERS = 1_000_000, 32_000
+MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
+SHORT_TOKENS = 100
+TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
+CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 10_000
+MAX_COMMANDS, MAX_QUERY_TOKENS = 50_000, 100_000  # the event loop takes this many from a worker, for one query
+MAX_REREAD_CHARACTERS = 20_000  # of a statement that the event loop scans again
+
+_SESSION_FUNCTIONS = frozenset((
+    "current_setting", "set_config", "txstore", "pg_backend_pid", "pg_advisory_unlock_all", "current_user",
+    "session_user", "current_database", "pg_listening_channels", "pg_cancel_backend",
+    "pg_terminate_backend",
+))  # fmt: skip
+_LASTING_FUNCTIONS = frozenset(("pg_cancel_backend", "pg_terminate_backend", "fence"))
+PARAMETER = re.compile(r"\$[0-9]{1,9}")
+_ESCAPE = re.compile(r"''|\\([0-7]{1,3}|x[0-9a-fA-F]{1,2}|.)", re.S)
+STRING = re.compile(
+    r"'(?P<plain>(?:[^']++|'')*+)'|[eE]'(?P<escaped>(?:[^'\\]++|\\.|'')*+)'|(?P<tag>\$\w{0,63}\$)(?P<raw>.*)(?P=tag)",
+    re.S,
+)
+_LETTERS = {"t": "\t", "n": "\n", "r": "\r", "b": "\b", "f": "\f", "v": "\v"}
+_CATALOG_NAMES = frozenset((
+    "information_schema", "regclass", "regtype", "to_regclass", "to_regtype", "to_regtypemod", "obj_description",
+    "col_description", "shobj_description",
+))  # fmt: skip
+_SESSION_VIEWS = frozenset(("pg_cursors", '"pg_cursors"', "pg_prepared_statements", '"pg_prepared_statements"'))
+_CONCURRENT = frozenset((kind, "concurrently") for kind in ("index", "table"))
+
+
+class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Holds one statement, which begins at `start` in the client's text. `tag` names it in CommandComplete.
+    `placeholders` are its parameters. Only a statement that the session may run itself keeps its `tokens`."""
+
+    sql: str
+    start: int
+    kind: str
+    tag: str
+    placeholders: tuple[Token, ...] = ()
+    tokens: tuple[Token, ...] = ()
+    may_read_catalogs: bool = False
+    returns_rows: bool = False
+    shifts: tuple[tuple[int, int], ...] = ()  # the end of each cast in `sql`, and its length
+    literals: tuple[str, ...] = ()  # the values of parameters that follow the client's own (`_long_command`)
+    is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
+    locks_rows: bool = False  # it is a SELECT with FOR UPDATE or the like
+    creates_temporary: bool = False
+    is_internal: bool = False  # the server has written it, and it needs no privileges
+    may_read_tables: bool = False  # pools test their connections with `SELECT 1`, which belongs to no shard
+    reads_session_views: bool = False  # see session_views.py
+    has_lasting_call: bool = False  # it calls a function of the session that no rollback undoes
+    count: int = 0  # of its parameters
+
+    def replace(self, **changes: Any) -> SqlCommand:
+        return msgspec.structs.replace(self, **changes)
+
+    @property
+    def manages_roles(self) -> bool:
+        return self.tag.endswith(" ROLE")
+
+    @property
+    def size(self) -> int:
+        """Returns its memory in bytes, roughly."""
+        token_count = 1 + len(self.placeholders) + len(self.tokens)
+        return len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * (token_count)
+
+    def with_casts(self, casts: Sequence[str]) -> SqlCommand:
+        """Gives the parameters these types. "" leaves a type to PostgreSQL."""
+        if not any(casts):
+            return self
+        is_short = len(self.sql) + sum(map(len, casts)) <= CACHED_CHARACTERS and len(casts) < SHORT_TOKENS
+        if is_short and len(self.tokens) + len(self.placeholders) < SHORT_TOKENS and not self.literals:
+            return _cached_casts(self, tuple(casts))
+        return self._add_casts(casts)
+
+    def _add_casts(self, casts: Sequence[str]) -> SqlCommand:
+        pieces, shifts, end, length = [], [], 0, 0
+        for placeholder in self.placeholders if self.kind != UTILITY else ():
+            number = int(placeholder.text[1:])
+            if 0 < number <= len(casts) and casts[number - 1]:
+                pieces += [self.sql[end : placeholder.start], f"({placeholder.text}::{casts[number - 1]})"]
+                end, length = placeholder.end, length + len(pieces[-2]) + len(pieces[-1])
+                if length > MAX_CHARACTERS:
+                    raise TooLarge(f"a statement has over {MAX_CHARACTERS} characters with the types of its parameters")
+                shifts.append((length, len(pieces[-1]) - len(placeholder.text)))
+        return self.replace(sql="".join(pieces) + self.sql[end:], shifts=tuple(shifts)) if pieces else self
+
+    def check_may_reread(self) -> None:
+        if len(self.sql) > MAX_REREAD_CHARACTERS:
+            raise TooLarge(f"such a statement has at most {MAX_REREAD_CHARACTERS} characters")
+
+    def locate_error(self, error: StoreError) -> StoreError:
+        """Makes the position of an error refer to the client's text."""
+        if self.literals:
+            error.info.detail = {key: value for key, value in error.info.detail.items() if key != "position"}
+        elif position := error.info.detail.get("position"):
+            position -= sum(length for end, length in self.shifts if end < position)
+            error.info.detail = {**error.info.detail, "position": self.start + position}
+        return error
+
+    def part(self, start: int, end: int) -> SqlCommand:
+        """Returns the query that lies between these tokens."""
+        if start >= end:
+            raise sql_error("42601", "syntax error: the query is missing")
+        return _command(self.sql, self.tokens[start:end], self.start)
+
+
+_cached_casts = lru_cache(maxsize=CACHED_TEXTS // 4)(SqlCommand._add_casts)
+
+
+def split(text: str) -> tuple[SqlCommand, ...]:
+    """Leaves out empty statements. Raises BadRequest or TooLarge."""
+    is_long = len(text) > MAX_CHARACTERS
+    parts = split_statements(text, MAX_CHARACTERS if is_long else 0)
+    if len(parts) > MAX_COMMANDS:
+        raise TooLarge(f"a query has at most {MAX_COMMANDS} statements: send them in several")
+    found = tuple([_long_command(text, part) if is_long else _command(text, part, 0) for part in parts])
+    if sum([len(each.tokens) + len(each.placeholders) for each in found]) > MAX_QUERY_TOKENS:
+        raise TooLarge(
+            f"the utility statements of a query have at most {MAX_QUERY_TOKENS} tokens: send them in several"
+        )
+    return found
+
+
+def cached(text: str) -> tuple[SqlCommand, ...] | None:
+    """Returns what `split` would, if it is known."""
+    if len(text) > CACHED_CHARACTERS:
+        return None
+    if (found := _by_text.get(text)) is not None:
+        return found
+    if (known := _by_shape.get(tuple(split_literals(text)[0]))) is None:
+        return None
+    command, trailing = known
+    return (msgspec.structs.replace(command, sql=text[command.start : len(text) - trailing]),)
+
+
+def remember(text: str, found: tuple[SqlCommand, ...]) -> None:
+    """Django writes values into its texts. No value changes the command of a statement that only the store reads."""
+    if len(text) > CACHED_CHARACTERS:
+        return
+    shape = tuple(split_literals(text)[0])
+    if len(_by_text) + len(_by_shape) >= CACHED_TEXTS:
+        _by_text.clear()
+        _by_shape.clear()
+    if len(shape) + sum([2 + len(each.tokens + each.placeholders) for each in found]) >= SHORT_TOKENS:
+        return
+    _by_text[text] = found
+    if len(found) == 1 and found[0].kind != DDL and not (found[0].tokens or found[0].placeholders):
+        _by_shape[shape] = found[0], len(text) - found[0].start - len(found[0].sql)
+
+
+_by_text: dict[str, tuple[SqlCommand, ...]] = {}
+_by_shape: dict[tuple[str, ...], tuple[SqlCommand, int]] = {}  # with the number of characters after the statement
+
+
+def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
+    start, keywords = tokens[0].start, [token.text for token in tokens]
+    sql, (kind, tag) = text[start : tokens[-1].end], classify(keywords)
+    kind = READ if kind == UTILITY and keywords[0] == "(" else kind  # the store reports the syntax error
+    calls_session = (
+        keywords[0] == "select" and len(keywords) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(keywords[1:4])
+    )
+    is_local = kind == UTILITY or (calls_session and kind != DDL)
+    selected = tokens if is_local else [each for each in tokens if each.text[0] == "$"]
+    if len(selected) > MAX_TOKENS:
+        raise TooLarge(f"a statement has at most {MAX_TOKENS} {'tokens' if is_local else 'parameter marks'}")
+    rebased = tuple([Token(word, first - start, end - start) for word, first, end in selected])
+    has_arguments = keywords[0] == "prepare" or tag in ("CREATE FUNCTION", "CREATE PROCEDURE")
+    placeholders = tuple([each for each in rebased if PARAMETER.fullmatch(each.text) and not has_arguments])
+    words = set(keywords)
+    found = SqlCommand(
+        sql,
+        offset + start,
+        kind,
+        tag,
+        placeholders,
+        tokens=rebased if is_local else (),
+        may_read_catalogs=any(map(_names_catalog, words)),
+        returns_rows=tag in ("SELECT", "CALL") or "returning" in words,
+        has_lasting_call=is_local and any(word.strip('"') in _LASTING_FUNCTIONS for word in words),
+        count=max([int(placeholder.text[1:]) for placeholder in placeholders], default=0),
+        may_read_tables="from" in words or "table" in words,
+        reads_session_views=(kind, keywords[0]) == (READ, "select") and not _SESSION_VIEWS.isdisjoint(words),
+    )
+    if found.count > MAX_PARAMETERS:
+        raise sql_error("42P02", f"there is no parameter ${found.count}")
+    if kind == DDL:
+        found = found.replace(creates_temporary=creates_temporary(keywords))
+        found = found.replace(is_concurrent=not _CONCURRENT.isdisjoint(pairwise(keywords[:4])))
+    elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
+        found = found.replace(locks_rows=True)
+    return found
+
+
+def _names_catalog(token: str) -> bool:
+    word = token.strip('"')
+    return word in _CATALOG_NAMES or (word.startswith("pg_") and word != "pg_c_utf8")
+
+
+def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
+    """Turns long strings into parameters, whose types PostgreSQL infers in the same way. Django puts values into the
+    text, and a node could not read the typed tree of a constant that has megabytes."""
+    count = max([int(each.text[1:]) for each in tokens if PARAMETER.fullmatch(each.text)], default=0)
+    pieces, literals, end = [], [], tokens[0].start
+    for token in [each for each in tokens if is_long_string(each.text)]:
+        literals.append(string_value(text[token.start : token.end]))
+        pieces += [text[end : token.start], f" ${count + len(literals)} "]
+        end = token.end
+    sql = "".join(pieces) + text[end : tokens[-1].end]
+    found = _command(sql, tokenize(sql), tokens[0].start)
+    if literals and (found.tokens or found.kind == DDL):
+        raise TooLarge(f"a query with this command has at most {MAX_CHARACTERS} characters")
+    placeholders = tuple([each for each in found.placeholders if int(each.text[1:]) <= count])
+    return found.replace(placeholders=placeholders, literals=tuple(literals), count=count)
+
+
+def string_value(literal: str) -> str:
+    """Returns the value of a string constant. No query has NUL, so that can stand for an escaped backslash."""
+    if (found := STRING.fullmatch(literal)) is None:
+        raise sql_error("42601", "unterminated quoted string")
+    if found["tag"]:
+        return found["raw"]
+    if found["plain"] is not None:
+        return found["plain"].replace("''", "'")
+    text = found["escaped"].replace("\\\\", "\0")
+    return (_ESCAPE.sub(_unescaped, text) if "\\" in text else text.replace("''", "'")).replace("\0", "\\")
+
+
+def _unescaped(found: re.Match[str]) -> str:
+    escape = found[1] or "'"
+    if escape[0] not in "01234567uU" and len(escape) == 1:
+        return _LETTERS.get(escape, escape)
+    code = 0 if escape in "uU" else int(escape[1:], 16) if escape[0] == "x" else int(escape, 8)
+    if not 0 < code < 128:
+        raise NotSupported("an escape for another character than one of ASCII in this command: write the character")
+    return chr(code)

@@ -1,0 +1,67 @@
+"""Converts the store's errors to the fields of PostgreSQL's ErrorResponse."""
+
+from txstore import errors
+from txstore.protocol import ids
+
+SERIALIZATION_FAILURE, QUERY_CANCELED = "40001", "57014"
+DEADLOCK_DETECTED = "40P01"
+STATEMENT_TIMEOUT = "statement timeout"
+_FIELDS = {
+    "more": "D", "hint": "H", "position": "P", "table": "t", "column": "c", "constraint": "n", "where": "W",
+    "routine": "R", "schema": "s", "type": "d",
+}  # fmt: skip
+
+
+class ClientDisconnected(Exception):
+    """The client has gone."""
+
+
+class FatalError(Exception):
+    """The connection must end. The default sqlstate is that of a violation of the protocol."""
+
+    def __init__(self, message: str, sqlstate: str = "08P01", hint: str = "") -> None:
+        super().__init__(message)
+        self.fields = {"S": "FATAL", "V": "FATAL", "C": sqlstate, "M": message, "H": hint}
+
+
+def sql_error(sqlstate: str, message: str, hint: str = "") -> errors.BadRequest:
+    return errors.BadRequest(message, sqlstate=sqlstate, detail={"hint": hint})
+
+
+def cancelled(reason: str = "user request") -> errors.BadRequest:
+    return sql_error(QUERY_CANCELED, f"canceling statement due to {reason}")
+
+
+def error_fields(error: errors.StoreError) -> dict[str, str]:
+    """Maps the letters of PostgreSQL's fields to their texts."""
+    info = error.info
+    sqlstate = info.sqlstate or ("42704" if isinstance(error, errors.NotFound) else "XX000")
+    fields = {"S": "ERROR", "V": "ERROR", "C": sqlstate, "M": info.message}
+    fields |= {letter: str(info.detail[name]) for name, letter in _FIELDS.items() if name in info.detail}
+    if info.outcome != errors.DID_NOT_HAPPEN and info.transaction:
+        fields["D"] = f"The id of the transaction is {info.transaction}."
+        fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
+        if ids.is_key(info.transaction):
+            fields["H"] = "Send it again under the same idempotency key."
+    elif sqlstate == QUERY_CANCELED or (info.conflict is not None and info.conflict.cause == errors.LOCK_TIMED_OUT):
+        fields["C"] = QUERY_CANCELED
+    elif _may_retry(error):
+        advice = info.conflict.help if info.conflict else ""
+        fields["M"] = info.message.removesuffix(f": {advice}")
+        hint = "The transaction did not happen, and may succeed if it runs again."
+        fields |= {"C": sqlstate if sqlstate == DEADLOCK_DETECTED else SERIALIZATION_FAILURE, "D": advice, "H": hint}
+    return fields
+
+
+def notice_fields(severity: str, sqlstate: str, message: str, details: dict[str, str]) -> dict[str, str]:
+    fields = {"S": severity, "V": severity, "C": sqlstate, "M": message}
+    return fields | {letter: details[name] for name, letter in _FIELDS.items() if name in details}
+
+
+def _may_retry(error: errors.StoreError) -> bool:
+    """A user who has reached a limit must first end other work, so that error keeps its own sqlstate."""
+    is_lost = isinstance(error, errors.TransactionAborted) and error.info.sqlstate == "25P01"  # together with its node
+    is_transient = error.info.retryable or is_lost or isinstance(error, errors.Unavailable)
+    return (
+        is_transient and error.info.outcome == errors.DID_NOT_HAPPEN and not isinstance(error, errors.TooManyRequests)
+    )

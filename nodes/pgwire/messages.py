@@ -1,0 +1,139 @@
+"""Reads and writes the messages of PostgreSQL's protocol 3.0.
+
+The source is the chapter "Message Formats" of PostgreSQL's manual.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from functools import lru_cache
+
+from nodes.pgwire import types
+from nodes.pgwire.encodings import UTF8, Encoding
+from nodes.pgwire.errors import sql_error
+from txstore.protocol.requests import Column
+
+Cells = Sequence[bytes | None]
+Row = list[str | None]
+
+# These are the types of the messages that a client sends.
+QUERY, PARSE, BIND, DESCRIBE, EXECUTE = b"Q", b"P", b"B", b"D", b"E"
+CLOSE, FLUSH, SYNC, TERMINATE = b"C", b"H", b"S", b"X"
+
+_NULL = b"\xff\xff\xff\xff"
+
+
+class MessageReader:
+    """Reads the fields of a message or of a binary value. Raises BadRequest with `sqlstate` if they are malformed."""
+
+    __slots__ = ("at", "_body", "_encoding", "_sqlstate")
+
+    def __init__(self, body: bytes, sqlstate: str = "08P01", encoding: Encoding = UTF8) -> None:
+        self._body, self.at, self._sqlstate, self._encoding = body, 0, sqlstate, encoding
+
+    def take(self, count: int) -> bytes:
+        if not 0 <= count <= len(self._body) - self.at:
+            raise sql_error(self._sqlstate, "insufficient data left in message")
+        self.at += count
+        return self._body[self.at - count : self.at]
+
+    def count(self) -> int:
+        return int.from_bytes(self.take(2), "big")
+
+    def integer(self) -> int:
+        return int.from_bytes(self.take(4), "big", signed=True)
+
+    def numbers(self, code: str) -> list[int]:
+        """Reads a count, and so many numbers of the type that has this `code` in the module struct."""
+        if not (count := self.count()):
+            return []
+        layout = f">{count}{code}"
+        return list(struct.unpack(layout, self.take(struct.calcsize(layout))))
+
+    def string(self) -> str:
+        return self._encoding.decode(self.take(self._body.find(0, self.at) + 1 - self.at or -1)[:-1])
+
+    def cell(self) -> bytes | None:
+        length = self.integer()
+        return None if length == -1 else self.take(length)
+
+    def end(self) -> None:
+        if self.at < len(self._body):
+            raise sql_error(self._sqlstate, "invalid message format")
+
+
+def framed(kind: bytes, body: bytes = b"") -> bytes:
+    return kind + (len(body) + 4).to_bytes(4, "big") + body
+
+
+def strings(*texts: str, encoding: Encoding = UTF8) -> bytes:
+    """A character that the encoding lacks becomes a question mark."""
+    return b"".join([text.replace("\0", "").encode(encoding.codec, "replace") + b"\0" for text in texts])
+
+
+PARSE_COMPLETE, BIND_COMPLETE, CLOSE_COMPLETE, NO_DATA, PORTAL_SUSPENDED, EMPTY_QUERY, COPY_DONE = (
+    framed(bytes([kind])) for kind in b"123nsIc"
+)
+
+
+def authentication(step: int, data: bytes = b"") -> bytes:
+    return framed(b"R", step.to_bytes(4, "big") + data)
+
+
+def error_response(fields: dict[str, str], kind: bytes = b"E", encoding: Encoding = UTF8) -> bytes:
+    return framed(kind, strings(*[letter + text for letter, text in fields.items() if text], "", encoding=encoding))
+
+
+def notice_response(fields: dict[str, str], encoding: Encoding = UTF8) -> bytes:
+    return error_response(fields, b"N", encoding)
+
+
+def notification(sender: int, channel: str, payload: str) -> bytes:
+    return framed(b"A", sender.to_bytes(4, "big") + strings(channel, payload))
+
+
+def notification_in(encoding: Encoding, message: bytes) -> bytes:
+    """Converts what `notification` has returned."""
+    if encoding.is_unicode:
+        return message
+    return framed(b"A", message[5:9] + message[9:].decode().encode(encoding.codec, "replace"))
+
+
+def parameter_description(oids: Sequence[int]) -> bytes:
+    return framed(b"t", struct.pack(f">H{len(oids)}I", len(oids), *oids))
+
+
+def row_description(columns: Sequence[Column] | None, formats: Sequence[int], encoding: Encoding) -> bytes:
+    """Returns RowDescription, or NoData for a statement that returns no rows."""
+    if columns is None:
+        return NO_DATA
+    fields = [_field(column, format, encoding) for column, format in zip(columns, formats, strict=True)]
+    return framed(b"T", len(columns).to_bytes(2, "big") + b"".join(fields))
+
+
+@lru_cache(maxsize=4_096)
+def _field(column: Column, format: int, encoding: Encoding) -> bytes:
+    oid = types.oid_of(column)
+    details = struct.pack(">IHIhiH", 0, 0, oid, types.SIZES.get(oid, -1), column.modifier, format)
+    return strings(column.name, encoding=encoding) + details
+
+
+def cells(values: Cells) -> bytes:
+    """Returns each value after its length."""
+    return b"".join([_NULL if each is None else len(each).to_bytes(4, "big") + each for each in values])
+
+
+def data_row(values: Cells) -> bytes:
+    return framed(b"D", len(values).to_bytes(2, "big") + cells(values))
+
+
+def copy_response(kind: bytes, is_binary: bool, width: int) -> bytes:
+    """`kind` is G if the client sends the rows, and H if the server does."""
+    return framed(kind, struct.pack(f">BH{width}H", is_binary, width, *[is_binary] * width))
+
+
+def text_rows(rows: list[Row], encoding: Encoding) -> bytes:
+    if encoding.is_unicode:
+        return b"".join([data_row([None if each is None else each.encode() for each in row]) for row in rows])
+    return b"".join([data_row([None if each is None else encoding.encode(each) for each in row]) for row in rows])

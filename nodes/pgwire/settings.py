@@ -1,0 +1,350 @@
+"""Keeps a session's settings. Those that concern the shards and the workers travel with each statement."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import lru_cache
+
+from nodes.pgwire import encodings
+from nodes.pgwire.errors import sql_error
+from txstore.errors import NotSupported, TooLarge
+from txstore.protocol import ids, temporary, zones
+from txstore.protocol.database_commands import resolve_search_path, schemas_in
+from txstore.protocol.requests import (
+    MAX_STALENESS_MS,
+    MAX_TIMEOUT_MS,
+    TRIGRAM_THRESHOLDS,
+    DatabaseInfo,
+    Isolation,
+    StatementContext,
+    TimeSettings,
+)
+from txstore.version import VERSION
+
+MAX_DURATION_MS = 2**31 - 1
+OUTCOME_MARGIN_MS = 5_000  # after its timeout, a statement has at least this long to learn whether it has happened
+MAX_CHARACTERS = 200
+MAX_CUSTOM_CHARACTERS = 32_000  # of the names and values of all settings such as app.tenant
+MAX_PATH_CHARACTERS = 2_000
+AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
+LAST_TRANSACTION = "txstore.last_transaction"
+SHARD = "txstore.shard"
+READ_ONLY = "default_transaction_read_only"
+ISOLATION, DEFAULT_ISOLATION = "transaction_isolation", "default_transaction_isolation"
+DEFERRABLE = "transaction_deferrable"
+ISOLATION_LEVELS = {level.value: level for level in Isolation} | {"read uncommitted": Isolation.READ_COMMITTED}
+IDLE_IN_TRANSACTION, IDLE_SESSION = "idle_in_transaction_session_timeout", "idle_session_timeout"
+LOCK_TIMEOUT, TRANSACTION_TIMEOUT = "lock_timeout", "transaction_timeout"
+REPORTED = (
+    "application_name", "client_encoding", "DateStyle", READ_ONLY, "in_hot_standby", "integer_datetimes",
+    "IntervalStyle", "is_superuser", "server_encoding", "server_version", "session_authorization",
+    "standard_conforming_strings", "TimeZone",
+)  # fmt: skip
+
+_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "min": 60_000, "s": 1_000, "ms": 1, "": 1, "us": 0.001}
+_BOOLEANS = {
+    **dict.fromkeys(("on", "true", "t", "yes", "y", "1"), "on"),
+    **dict.fromkeys(("off", "false", "f", "no", "n", "0"), "off"),
+}
+_TIMEOUTS = (LOCK_TIMEOUT, TRANSACTION_TIMEOUT, IDLE_IN_TRANSACTION, IDLE_SESSION)
+_CUSTOM = re.compile(r"(?!(txstore|plpgsql|auto_explain|pg_trgm|pgcrypto)\.)[a-z_][a-z0-9_$]*(\.[a-z_][a-z0-9_$]*)+")
+_LEVELS = ("debug5", "debug4", "debug3", "debug2", "debug", "debug1", "log", "info", "notice", "warning", "error")
+_INTERVAL_STYLES = ("postgres", "postgres_verbose", "sql_standard", "iso_8601")
+_DEFAULT_TIMES = ("UTC", "Etc/UTC", "GMT", "ISO, MDY", "postgres")
+_DATE_FORMS = {"iso": "ISO", "sql": "SQL", "postgres": "Postgres", "german": "German"}
+_DATE_ORDERS = {
+    "ymd": "YMD", **dict.fromkeys(("dmy", "euro", "european"), "DMY"),
+    **dict.fromkeys(("mdy", "us", "noneuro", "noneuropean"), "MDY"),
+}  # fmt: skip
+
+Validator = Callable[[str], str]
+"""Returns the value to keep. Raises ValueError or KeyError for an invalid one, and NotSupported for a valid one."""
+
+
+def _fixed_value(value: str, pattern: str) -> tuple[str, Validator]:
+    def check(text: str) -> str:
+        if not re.fullmatch(pattern, text, re.I):
+            raise NotSupported(f"the value {text!r}: it is always {value!r}")
+        return value
+
+    return value, check
+
+
+def _boolean(text: str) -> str:
+    return _BOOLEANS[text.lower()]
+
+
+def is_on(name: str, text: str) -> bool:
+    if text.lower() not in _BOOLEANS:
+        raise sql_error("22023", f'parameter "{name}" requires a Boolean value')
+    return _boolean(text) == "on"
+
+
+@lru_cache(maxsize=100)
+def _milliseconds(text: str) -> int:
+    if (found := re.fullmatch(r" *(\d{1,10}(?:\.\d*)?|\.\d+) *([a-z]*) *", text, re.ASCII)) is None:
+        raise ValueError(text)
+    return round(float(found[1]) * _UNITS_MS[found[2]])
+
+
+def _timeout(text: str) -> str:
+    """Returns it in the largest unit that divides it, as PostgreSQL shows it."""
+    if (ms := _milliseconds(text)) > MAX_DURATION_MS:
+        raise ValueError(text)
+    return next(f"{ms // size}{unit}" for unit, size in _UNITS_MS.items() if ms % size == 0) if ms else "0"
+
+
+def _float_digits(text: str) -> str:
+    """All positive values mean the shortest text that is exact."""
+    if not -15 <= int(text) <= 3:
+        raise ValueError(text)
+    if int(text) < 1:
+        raise NotSupported(f"the value {text!r}: floats are always shown exactly, so round them in the query")
+    return str(int(text))
+
+
+def _fraction(text: str) -> str:
+    if not 0 <= float(text) <= 1:
+        raise ValueError(text)
+    return repr(float(text)).removesuffix(".0")
+
+
+def _date_style(text: str, current: str) -> str:
+    """The text may name a form, an order or both. A part that it leaves out stays, except that German means DMY."""
+    keywords = {each.strip(' "').lower() for each in text.split(",")}
+    forms, orders = ({names[each] for each in keywords if each in names} for names in (_DATE_FORMS, _DATE_ORDERS))
+    if len(forms) > 1 or len(orders) > 1 or keywords - _DATE_FORMS.keys() - _DATE_ORDERS.keys():
+        raise ValueError(text)
+    form, order = current.split(", ")
+    return f"{min(forms, default=form)}, {min(orders, default='DMY' if 'german' in keywords else order)}"
+
+
+def _one_of(values: tuple[str, ...]) -> Validator:
+    return lambda text: values[values.index(text.lower())]
+
+
+def _idempotency_key(text: str) -> str:
+    if text:
+        ids.key_of(text)
+    return text
+
+
+def _search_path(text: str) -> str:
+    schemas_in(text)
+    return text
+
+
+_schemas = lru_cache(maxsize=1_000)(resolve_search_path)
+
+
+_FIXED = {
+    "server_version": f"18.0 (txstore {VERSION})", "server_version_num": "180000", "server_encoding": "UTF8",
+    "integer_datetimes": "on", "in_hot_standby": "off", "is_superuser": "off", "max_identifier_length": "63",
+}  # fmt: skip
+_TUNING_SETTINGS = {"jit": "off", "synchronize_seqscans": "on", "work_mem": "32MB", "synchronous_commit": "on"}
+# Both values mean the same here, as they do in a PostgreSQL that has no policies, no functions, only standard strings,
+# and no read-only transaction that can fail.
+_NO_OP_SETTINGS = {
+    "row_security": "on", "check_function_bodies": "on", "escape_string_warning": "on",
+    f"default_{DEFERRABLE}": "off", DEFERRABLE: "off",
+}  # fmt: skip
+_SETTABLE: dict[str, tuple[str, Validator]] = {
+    **{name: (value, str) for name, value in _TUNING_SETTINGS.items()},
+    **{name: (value, _boolean) for name, value in _NO_OP_SETTINGS.items()},
+    **{name: (value, _fraction) for name, value in TRIGRAM_THRESHOLDS.items()},
+    **dict.fromkeys(_TIMEOUTS, ("0", _timeout)),
+    "client_min_messages": ("notice", _one_of(_LEVELS)),
+    "default_table_access_method": _fixed_value("heap", "heap"),
+    "default_tablespace": _fixed_value("", "|pg_default"),
+    "extra_float_digits": ("1", _float_digits),
+    "role": ("none", str),
+    "xmloption": _fixed_value("content", "content"),
+    "application_name": ("", str),
+    "bytea_output": _fixed_value("hex", "hex"),
+    "client_encoding": ("UTF8", encodings.canonical),
+    "datestyle": ("ISO, MDY", str),
+    **dict.fromkeys((ISOLATION, DEFAULT_ISOLATION), ("serializable", _one_of(tuple(ISOLATION_LEVELS)))),
+    "intervalstyle": ("postgres", _one_of(_INTERVAL_STYLES)),
+    "standard_conforming_strings": _fixed_value("on", "on|true"),
+    "timezone": ("UTC", zones.canonical),
+    "search_path": ('"$user", public', _search_path),
+    "statement_timeout": ("1min", _timeout),
+    READ_ONLY: ("off", _boolean),
+    AS_OF: ("", str),
+    SHARD: ("", str),
+    STALENESS: ("0", lambda text: str(min(_milliseconds(text), MAX_STALENESS_MS))),
+    IDEMPOTENCY_KEY: ("", _idempotency_key),
+}
+_DEFAULTS = {name: default for name, (default, _) in _SETTABLE.items()} | _FIXED
+
+_DEFAULT_DATABASE = DatabaseInfo()
+
+SavedSettings = tuple[dict[str, str], dict[str, str]]
+
+
+class SessionSettings:
+    """Names are in lower case. `server_values` are settings that the client cannot change. The other attributes follow
+    from the settings, and are kept because every statement needs them.
+
+    `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
+    each of its requests, such as a batch of COPY. The request gets the longer `timeout_ms`, to learn its outcome."""
+
+    def __init__(self, user: str, pid: int, database: DatabaseInfo = _DEFAULT_DATABASE) -> None:
+        self.version = 0  # counts the changes
+        self._pid = pid
+        self._database = database
+        self.server_values = {"session_authorization": user, LAST_TRANSACTION: ""}
+        self._initial: dict[str, str] = {}
+        self._changed: dict[str, str] = {}  # this and `_local` are replaced, never modified, so that saving is cheap
+        self._local: dict[str, str] = {}
+        self._reported: dict[str, str] = {}
+        self._temp_schema = ""
+        self._defaults = _DEFAULTS  # a custom setting stays once it was set, as in PostgreSQL
+        self._on_change()
+
+    def _on_change(self) -> None:
+        self._is_dirty = True
+        self.version += 1
+        self._values = {**self._initial, **self._changed, **self._local}
+        self._values.setdefault(DEFERRABLE, self[f"default_{DEFERRABLE}"])
+        self.encoding = encodings.ENCODINGS[self["client_encoding"]]
+        styles = [self[name] for name in ("timezone", "datestyle", "intervalstyle")]
+        self.times = TimeSettings(*["" if each in _DEFAULT_TIMES else each for each in styles])
+        self.context = StatementContext(
+            role="" if self["role"] == "none" else self["role"],
+            thresholds=tuple([(name, self[name]) for name in TRIGRAM_THRESHOLDS if name in self._values]),
+            checks_bodies=self["check_function_bodies"] == "on",
+            database=self._database.name,
+            namespace=self._database.namespace,
+            search_path=temporary.on_path(self._temp_schema, _schemas(self["search_path"], self.current_user)),
+            temp_schema=self._temp_schema,
+        )
+        if new := self._values.keys() - self._defaults.keys():
+            self._defaults = self._defaults | dict.fromkeys(new, "")
+        self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
+        self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
+        timeout_ms = _milliseconds(self["statement_timeout"])
+        is_explicit = "statement_timeout" in self._values
+        self.statement_timeout_ms = timeout_ms if is_explicit else 0
+        self.request_timeout_ms = min(timeout_ms or MAX_TIMEOUT_MS, MAX_TIMEOUT_MS)
+        self.timeout_ms = min(self.request_timeout_ms * 3 // 2 + OUTCOME_MARGIN_MS, MAX_TIMEOUT_MS)
+
+    @contextmanager
+    def without_default_timeout(self) -> Iterator[None]:
+        """Lets a schema change take as long as its tables need, unless the client has set a timeout."""
+        saved = self.request_timeout_ms, self.timeout_ms
+        if not self.statement_timeout_ms:
+            self.request_timeout_ms = self.timeout_ms = MAX_TIMEOUT_MS
+        try:
+            yield
+        finally:
+            self.request_timeout_ms, self.timeout_ms = saved
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._defaults or name in self.server_values
+
+    def __getitem__(self, name: str) -> str:
+        if name in self._values:
+            return self._values[name]
+        return self.server_values[name] if name in self.server_values else self._defaults[name]
+
+    def facts(self, is_read_only: bool, isolation: str) -> dict[str, object]:
+        """Returns its part of `Statement.session`."""
+        values = {**self._defaults, **self.server_values, **self._values, ISOLATION: isolation}
+        values["transaction_read_only"] = "on" if is_read_only else "off"
+        return {"pid": self._pid, "settings": values, "initial": self._initial}
+
+    def note_commit(self, id: str) -> None:
+        self.server_values[LAST_TRANSACTION] = id
+        self.version += 1
+
+    def use_temp_schema(self, name: str) -> None:
+        self._temp_schema = name
+        self._on_change()
+
+    def check_room(self, name: str, text: str) -> None:
+        """Raises TooLarge unless a custom setting may get this value."""
+        others = self._defaults.keys() - _DEFAULTS.keys() - {name}
+        sizes = [len(each) + max(len(self[each]), len(self._changed.get(each, ""))) for each in others]
+        if sum(sizes) + len(name) + len(text) > MAX_CUSTOM_CHARACTERS:
+            raise TooLarge(f"the custom settings of a session have at most {MAX_CUSTOM_CHARACTERS} characters together")
+
+    def set_initial(self, name: str, text: str) -> None:
+        """Sets the value to which RESET returns."""
+        self._initial[name] = validate_initial(name, text, self)
+        self._on_change()
+
+    def set(self, name: str, text: str | None, is_local: bool = False) -> None:
+        """None resets the value. Raises BadRequest."""
+        value = validate(name, self[name] if text is None and name in self else text or "", self)
+        value = self._initial.get(name, _DEFAULTS.get(name, "")) if text is None else value
+        others = {each: setting for each, setting in self._local.items() if each != name}
+        changed = self._changed | {name: value}
+        if text is None:
+            del changed[name]
+        self.restore((self._changed, others | {name: value}) if is_local else (changed, others))
+
+    def reset_all(self) -> None:
+        """As in PostgreSQL, the role stays."""
+        changed, local = ({name: value for name, value in each.items() if name == "role"} for each in self.saved())
+        self.restore((changed, local))
+
+    @property
+    def current_user(self) -> str:
+        return self["session_authorization"] if self["role"] == "none" else self["role"]
+
+    def saved(self) -> SavedSettings:
+        return self._changed, self._local
+
+    def restore(self, saved: SavedSettings) -> None:
+        if saved != self.saved():
+            self._changed, self._local = saved
+            self._on_change()
+
+    def end_transaction(self) -> None:
+        if self._local:
+            self.restore((self._changed, {}))
+
+    def unreported_changes(self) -> list[tuple[str, str]]:
+        """Returns the settings that clients follow, if they have changed since the last call."""
+        if not self._is_dirty:
+            return []
+        values = {name: self[name.lower()] for name in REPORTED}
+        found = [(name, value) for name, value in values.items() if self._reported.get(name) != value]
+        self._reported, self._is_dirty = values, False
+        return found
+
+    def wants(self, severity: str) -> bool:
+        """Returns whether the client wants notices of this severity."""
+        return _LEVELS.index(severity.lower()) >= _LEVELS.index(self["client_min_messages"])
+
+
+def is_custom(name: str) -> bool:
+    """Returns whether a setting is an application's own, such as app.tenant."""
+    return _CUSTOM.fullmatch(name) is not None and name not in _DEFAULTS
+
+
+def validate_initial(name: str, text: str, settings: SessionSettings) -> str:
+    if name == ISOLATION:
+        raise NotSupported(f"{ISOLATION} outside a transaction: set {DEFAULT_ISOLATION}")
+    return validate(name, text, settings)
+
+
+def validate(name: str, text: str, settings: SessionSettings) -> str:
+    if is_custom(name):
+        settings.check_room(name, text)
+        return text
+    if name not in _SETTABLE:
+        if name in settings:
+            raise sql_error("55P02", f'parameter "{name}" cannot be changed')
+        raise sql_error("42704", f'unrecognized configuration parameter "{name:.80}"', "See docs/how-to/connecting.md.")
+    try:
+        if len(text) > (MAX_PATH_CHARACTERS if name == "search_path" else MAX_CHARACTERS):
+            raise ValueError(text)
+        return _date_style(text, settings[name]) if name == "datestyle" else _SETTABLE[name][1](text)
+    except (ValueError, KeyError):
+        raise sql_error("22023", f'invalid value for parameter "{name}": "{text:.80}"') from None
+    except NotSupported as error:
+        raise NotSupported(f"{name} cannot have {error}") from None

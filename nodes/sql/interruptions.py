@@ -1,0 +1,43 @@
+"""Defines how a statement stops when it needs more than its run has got (nodes/gateway/base/restarts.py).
+
+A client sees these errors only where the statement cannot run again.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from txstore.errors import BadRequest, ErrorInfo, NotSupported
+from txstore.protocol.effects import Effect
+from txstore.protocol.requests import NO_SEED, RandomSeed
+
+MISSING_LOCK = "missing_lock"  # an error carries it from the worker to the session, within one node
+
+
+class SelectWrites(BadRequest):
+    """A function of a SELECT writes or locks. The run has drawn its random values from `seed`."""
+
+    def __init__(self, seed: RandomSeed) -> None:
+        super().__init__("cannot write or lock rows in a read-only transaction", sqlstate="25006")
+        self.seed = seed
+
+
+class MissingLock(msgspec.Struct, array_like=True):
+    """A statement has stopped at an advisory lock, and is undone. Its next run gets `drawn` and `seed`."""
+
+    request: Effect
+    drawn: dict[int, tuple[int, bool, int]] | None = None
+    seed: RandomSeed = NO_SEED
+
+    def as_error(self) -> NotSupported:
+        return NotSupported(
+            "an advisory lock at this place: take it in an earlier statement", detail={MISSING_LOCK: self}
+        )
+
+
+def missing_lock(error: ErrorInfo | None) -> MissingLock | None:
+    """Returns the part of the error that the caller may complete, or None for any other error."""
+    if error is None or MISSING_LOCK not in error.detail:
+        return None
+    missing = error.detail[MISSING_LOCK] = msgspec.convert(error.detail[MISSING_LOCK], MissingLock)
+    return missing

@@ -1,0 +1,325 @@
+"""Builds named locks, leases and elections from the transactions of lock_table.py (docs/architecture/16-locks.md).
+
+`LeaseClient` keeps no state, so any process may continue with the id of a lease. `AsyncLock` renews its lease in the
+background. A claim that cannot be granted at once queues, and polls with snapshot reads, which take no locks. It polls
+often only while few are ahead of it and the queue has just moved.
+
+*Invariant*: `is_held` counts a lease from before its request was sent. So it turns false before the store's time ends
+the lease, unless that time jumps ahead or this machine is suspended. Only a fence protects data in those cases.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from types import TracebackType
+from typing import NamedTuple, Self
+
+from txstore import errors
+from txstore.protocol import library_sql, lock_table
+from txstore.protocol.lock_table import Claim, ClaimRequest
+from txstore.protocol.requests import Reply, Request, Statement
+from txstore.protocol.timing import Backoff, Deadline, TaskEnvironment, Wakeup
+
+RESERVED_PREFIX = library_sql.OWN_LOCKS
+MIN_TTL_S, MAX_TTL_S = 0.1, 86_400.0
+WAITER_TTL_S = 3.0  # a waiter that has died delays those behind it for at most this long
+MIN_POLL_S, MAX_POLL_S = 0.002, 0.25
+WITHDRAW_TIMEOUT_S = 1.0  # the timeout for leaving the queue
+RENEW_FRACTION = 1 / 3  # of the ttl
+RETRY_S = 0.05  # the pause after a renewal has failed
+log = logging.getLogger("txstore.client")
+
+OnPoll = Callable[[], Awaitable[bool]]
+"""Runs before each try, and may end the wait by raising a StoreError. After True, a claim waits only for the
+holders."""
+
+
+class Lease(NamedTuple):
+    """`token` is the timestamp of the grant, so a later holder has a greater one. The request for it was sent at
+    `sent_at`, in seconds of this process's monotonic clock."""
+
+    id: str
+    token: int
+    sent_at: float
+
+
+class LeaseClient:
+    """`seconds` is the timeout of each request. The coroutines raise StoreError."""
+
+    def __init__(
+        self, env: TaskEnvironment, user: int, submit: Callable[[Request], Awaitable[Reply]], seconds: float
+    ) -> None:
+        self.env = env
+        self._user = user
+        self._submit = submit
+        self._seconds = seconds
+
+    async def take(
+        self, name: str, ttl: float, shared: bool, holder: str, wait: float, on_poll: OnPoll | None = None
+    ) -> Lease:
+        """Waits for up to `wait` seconds, which may be 0 or infinite, and then raises LockNotAvailable. While it waits,
+        it outlasts an unavailable cluster."""
+        lock_table.check_text("name", name)
+        lock_table.check_text("holder", holder, may_be_empty=True)
+        _check_ttl(ttl)
+        if self._user and name.startswith(RESERVED_PREFIX):
+            message = f"the locks whose names begin with {RESERVED_PREFIX!r} are the store's own; nothing was asked"
+            raise errors.Forbidden(message)
+        if not wait >= 0:
+            raise errors.BadRequest(f"the time to wait for a lock cannot be {wait}; nothing was asked")
+        request = ClaimRequest(name, secrets.token_hex(8), bool(shared), holder, self._user)
+        acquisition = _Acquisition(self, request, ttl, on_poll)
+        try:
+            return await acquisition.run(Deadline(self.env, wait))
+        except errors.StoreError:
+            await acquisition.withdraw()
+            raise
+        except BaseException:  # a caller that is cancelled can send nothing itself
+            self.env.spawn(acquisition.withdraw())
+            raise
+
+    async def renew(self, lease: str, ttl: float) -> None:
+        _check_ttl(ttl)
+        try:
+            await self._submit_idempotent(lock_table.renew(lease, self._user, ttl))
+        except errors.StoreError as error:
+            raise errors.LockLost.from_lease_check(error, lock_table.name_of(lease)) from None
+
+    async def release(self, lease: str) -> bool:
+        """Returns False if it is certain that the lease had been deleted before."""
+        try:
+            reply, is_repeat = await self._submit_idempotent(lock_table.release(lease, self._user))
+        except errors.BadRequest as error:
+            if error.info.sqlstate != errors.UNDEFINED_TABLE:
+                raise
+            return False
+        return is_repeat or reply.results_lost or reply.results[0].row_count > 0
+
+    async def claims(self, name: str, limit: int) -> list[Claim]:
+        try:
+            reply = await self.submit(lock_table.listing(name, limit))
+        except errors.BadRequest as error:
+            if error.info.sqlstate != errors.UNDEFINED_TABLE:
+                raise
+            return []
+        return [Claim.of(row) for row in reply.results[0].rows]
+
+    async def submit(self, statements: list[Statement], seconds: float = 0.0) -> Reply:
+        return await self._submit(Request(statements, round(1_000 * (seconds or self._seconds))))
+
+    async def _submit_idempotent(self, statements: list[Statement]) -> tuple[Reply, bool]:
+        """Sends statements that may happen twice once more, if the outcome is unknown. Returns whether it did."""
+        try:
+            return await self.submit(statements), False
+        except errors.StoreError as error:
+            if error.info.outcome != errors.UNKNOWN:
+                raise
+        return await self.submit(statements), True
+
+
+class _Acquisition:
+    """Serves one claim, from its first try to its grant."""
+
+    def __init__(self, leases: LeaseClient, request: ClaimRequest, ttl: float, on_poll: OnPoll | None) -> None:
+        self._leases, self._request, self._ttl, self._on_poll = leases, request, ttl, on_poll
+        self._now = leases.env.now
+        self._ticket = lock_table.NO_TICKET
+        self._may_have_row = False
+        self._queued_at = -WAITER_TTL_S
+        self._ahead, self._moved_at = 0, self._now()
+
+    async def run(self, deadline: Deadline) -> Lease:
+        env, failures = self._leases.env, 0
+        backoff = Backoff(env)
+        while True:
+            if self._on_poll is not None and await self._on_poll():
+                self._ticket = 0
+            try:
+                if not self._ahead and (lease := await self._try_acquire()) is not None:
+                    return lease
+                if deadline.left() <= 0:
+                    raise errors.LockNotAvailable(f"another holds the lock {self._request.name!r}, or waits for it")
+                await self._wait(deadline)
+            except errors.StoreError as error:
+                failures += 1
+                is_unknown = error.info.outcome == errors.UNKNOWN
+                if error.info.sqlstate == errors.UNDEFINED_TABLE:
+                    await self._create_table()
+                elif not (is_unknown or error.info.retryable):
+                    raise
+                elif not await backoff.pause(deadline.left()) and not (is_unknown and failures == 1):
+                    raise errors.Unavailable(f"the lock {self._request.name!r} was not taken: {error}") from error
+
+    async def withdraw(self) -> None:
+        if self._may_have_row:
+            with suppress(errors.StoreError):
+                await self._leases.submit(lock_table.withdraw(self._request), WITHDRAW_TIMEOUT_S)
+
+    async def _try_acquire(self) -> Lease | None:
+        nonce, sent_at, had_row, self._may_have_row = secrets.token_hex(8), self._now(), self._may_have_row, True
+        try:
+            reply = await self._leases.submit(lock_table.grant(self._request, self._ticket, nonce, self._ttl))
+        except errors.ExpectationFailed:
+            self._may_have_row = had_row
+            return None
+        return Lease(lock_table.lease_id(self._request, nonce), reply.commit_ts, sent_at)
+
+    async def _wait(self, deadline: Deadline) -> None:
+        """Pauses, counts the claims ahead, and keeps its place behind them."""
+        pause = MIN_POLL_S * self._ahead**2 + (self._now() - self._moved_at) / 10
+        await self._leases.env.sleep(max(0.0, min(pause, MAX_POLL_S, deadline.left())))
+        reply = await self._leases.submit(lock_table.claims_ahead(self._request, self._ticket))
+        self._ticket, ahead = min(self._ticket, reply.ts), len(reply.results[0].rows)
+        if ahead != self._ahead:
+            self._ahead, self._moved_at = ahead, self._now()
+        if ahead and self._now() - self._queued_at > WAITER_TTL_S / 3:
+            self._may_have_row, sent_at = True, self._now()
+            await self._leases.submit(lock_table.queue(self._request, self._ticket, WAITER_TTL_S))
+            self._queued_at = sent_at
+
+    async def _create_table(self) -> None:
+        await self._leases.submit([Statement(library_sql.LOCK_CREATE, is_internal=True)])
+
+
+def _check_ttl(ttl: float) -> None:
+    if not MIN_TTL_S <= ttl <= MAX_TTL_S:
+        raise errors.BadRequest(f"ttl is from {MIN_TTL_S} to {MAX_TTL_S:.0f} seconds, not {ttl!r}; nothing was asked")
+
+
+@dataclass(frozen=True)
+class LockOptions:
+    """`wait` is in seconds, like `ttl`. `LockMixin.lock` describes the others."""
+
+    name: str
+    ttl: float
+    shared: bool
+    holder: str
+    wait: float
+    on_lost: Callable[[], object] | None
+
+
+@dataclass
+class _HeldLease:
+    """Lasts from one grant to its release or loss."""
+
+    lease: Lease
+    until: float
+    released: Wakeup
+    is_released: bool = False
+    is_lost: bool = False
+
+
+class AsyncLock:
+    """`async with` acquires and releases it. One task uses it at a time, and it is not reentrant."""
+
+    def __init__(self, leases: Callable[[float | None], LeaseClient], options: LockOptions) -> None:
+        self._leases, self._options = leases, options
+        self._env = leases(None).env
+        self._held: _HeldLease | None = None
+        self.on_poll: OnPoll | None = None
+
+    async def __aenter__(self) -> Self:
+        await self._take(self._options.wait)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None
+    ) -> None:
+        """Raises LockLost if the lock was lost within the block, unless the block has raised an error of its own."""
+        try:
+            await self.release()
+        except errors.LockLost:
+            if error is None:
+                raise
+
+    @property
+    def is_held(self) -> bool:
+        return self._held is not None and not self._held.is_released and not self.is_lost
+
+    @property
+    def is_lost(self) -> bool:
+        """Returns whether the last lease has ended before its release. That is final."""
+        if (held := self._held) is None:
+            return False
+        if not held.is_released and self._env.now() >= held.until:
+            held.is_lost = True
+        return held.is_lost
+
+    @property
+    def lease(self) -> str:
+        """Returns the id of the last lease, which another process can use as a fence."""
+        return self._granted().lease.id
+
+    @property
+    def token(self) -> int:
+        """Returns a number that is greater for every later holder. Other systems can use it to refuse former ones."""
+        return self._granted().lease.token
+
+    async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
+        """Returns False if the lock is not free in time. Without arguments, it waits as `lock` was told to."""
+        try:
+            await self._take(wait_timeout(blocking, self._options.wait if timeout is None else timeout))
+        except errors.LockNotAvailable:
+            return False
+        return True
+
+    async def release(self) -> None:
+        """Raises LockLost if the lock was lost before. If no node answers, the lease just expires."""
+        held, was_lost = self._held, self.is_lost
+        if held is None or held.is_released:
+            return
+        held.is_released = True
+        held.released.set()
+        with suppress(errors.StoreError):
+            was_lost |= not await self._leases(None).release(held.lease.id)
+        if was_lost:
+            held.is_lost = True
+            message = f"the lock {self._options.name!r} was lost before its release. Fenced writes were safe"
+            reason = f"{message}, but other work may have overlapped with another holder's"
+            raise errors.LockLost(reason, outcome=errors.HAPPENED)
+
+    async def _take(self, wait: float) -> None:
+        options = self._options
+        if self.is_held:
+            raise errors.BadRequest(f"this object already holds the lock {options.name!r}; nothing was asked")
+        with suppress(errors.LockLost):
+            await self.release()
+        lease = await self._leases(None).take(
+            options.name, options.ttl, options.shared, options.holder, wait, self.on_poll
+        )
+        self._held = held = _HeldLease(lease, lease.sent_at + options.ttl, self._env.new_wakeup())
+        self._env.spawn(self._renew(held))
+
+    async def _renew(self, held: _HeldLease) -> None:
+        ttl, now = self._options.ttl, self._env.now
+        while True:
+            await held.released.wait(max(RETRY_S * min(ttl, 1), held.until - (1 - RENEW_FRACTION) * ttl - now()))
+            sent_at = now()
+            if held.is_released or held.is_lost or sent_at >= held.until:
+                break
+            try:
+                await self._leases(min(max(held.until - sent_at, 0.01), 10.0)).renew(held.lease.id, ttl)
+                held.until = sent_at + ttl
+            except errors.LockLost:
+                break
+            except errors.StoreError as error:
+                log.info("the lock %r was not renewed: %s", self._options.name, error)
+        if not held.is_released:
+            held.is_lost = True
+            log.warning("the lock %r is lost, because its lease was not renewed in time", self._options.name)
+            if self._options.on_lost is not None:
+                self._options.on_lost()
+
+    def _granted(self) -> _HeldLease:
+        if self._held is None:
+            raise errors.BadRequest(f"the lock {self._options.name!r} has not been acquired; nothing was asked")
+        return self._held
+
+
+def wait_timeout(blocking: bool, timeout: float | None) -> float:
+    return 0.0 if not blocking else math.inf if timeout is None else timeout

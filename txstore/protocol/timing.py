@@ -1,0 +1,65 @@
+"""Defines deadlines and pauses for code that runs both in a client and in a node."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any, Protocol
+
+
+class Wakeup(Protocol):
+    """Wakes one call that waits in a queue."""
+
+    async def wait(self, seconds: float) -> None:
+        """Waits for `set` or for the timeout."""
+
+    def set(self) -> None:
+        """Wakes the waiter. Any thread of the client may call it, at most once."""
+
+
+class TaskEnvironment(Protocol):
+    def now(self) -> float:
+        """Returns monotonic seconds."""
+
+    def random(self) -> float:
+        """Returns a random number in [0, 1)."""
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    def new_wakeup(self) -> Wakeup: ...
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs the work in the background."""
+
+
+class Deadline:
+    __slots__ = ("_at", "_env")
+
+    def __init__(self, env: TaskEnvironment, seconds: float) -> None:
+        self._env = env
+        self._at = env.now() + seconds
+
+    def left(self) -> float:
+        """Returns the remaining seconds, which are negative after the deadline."""
+        return self._at - self._env.now()
+
+    def minus(self, seconds: float) -> Deadline:
+        return Deadline(self._env, self.left() - seconds)
+
+
+class Backoff:
+    """Implements exponential backoff with jitter."""
+
+    FIRST_S, MAX_S = 0.005, 0.25
+
+    def __init__(self, env: TaskEnvironment) -> None:
+        self._env = env
+        self._delay = self.FIRST_S
+
+    async def pause(self, left: float) -> bool:
+        """Sleeps and returns True. Returns False at once if the pause would use up the seconds that are `left`."""
+        seconds = self._delay * (0.5 + self._env.random() / 2)
+        self._delay = min(self._delay * 2, self.MAX_S)
+        if seconds >= left:
+            return False
+        await self._env.sleep(seconds)
+        return True

@@ -1,0 +1,140 @@
+"""Takes a connection from its first byte, through TLS and SCRAM, to its authenticated user."""
+
+import ipaddress
+import math
+import re
+import struct
+from functools import cache
+from typing import NamedTuple
+
+from django.conf import settings
+
+from nodes.pgwire import messages
+from nodes.pgwire.errors import FatalError
+from nodes.pgwire.messages import MessageReader
+from txstore.protocol.relay import Account
+from txstore.server.accounts import scram
+from txstore.server.accounts.lockout import AttemptLimit, LoginAttempt, normalize_address
+from txstore.server.config.tls import TlsConfig
+from txstore.server.pgwire import users
+from txstore.server.pgwire.admin_client import ADMIN_USER, admin_password
+from txstore.server.pgwire.channel import FrontendChannel
+from txstore.server.pgwire.users import Login
+
+MAX_STARTUP_BYTES = 10_000  # of a message before the log-in
+MAX_PROXY_BYTES = 107
+# There is no limit for a name alone, because anybody could then lock an application out.
+USER_AT_ADDRESS, ADDRESS = AttemptLimit(10, 60), AttemptLimit(100, 60)
+_VERSION, _CANCEL, _TLS, _GSS = 3 << 16, 80877102, 80877103, 80877104
+_OK, _SASL, _CHALLENGE, _FINAL = 0, 10, 11, 12
+_PROXY = re.compile(rb"PROXY (?:TCP[46] ([0-9a-fA-F:.]+) |UNKNOWN).*\r\n")
+_OPTION = re.compile(r"(?:-c\s*+|--)([^=\s]++)=((?:\\.|[^\\\s])*+)\s*+")
+
+
+class CancelRequest(NamedTuple):
+    """Asks to cancel the statement of the session with this key."""
+
+    key: bytes
+
+
+async def client_address(channel: FrontendChannel) -> str:
+    """Reads the header of the PROXY protocol's version 1, if there is one. Anybody can send it, so it counts only from
+    TXSTORE_SQL_PROXIES. Otherwise one client's wrong passwords would lock out all others behind a load balancer."""
+    if await channel.next_type() != b"P":  # PostgreSQL's first byte is 0
+        return channel.address
+    if not (found := _PROXY.fullmatch(await channel.line(MAX_PROXY_BYTES))):
+        raise FatalError("invalid header of the PROXY protocol")
+    named = (found[1] or b"").decode()
+    is_trusted = channel.address and any(ipaddress.ip_address(channel.address) in each for each in settings.SQL_PROXIES)
+    return named if is_trusted and normalize_address(named) else channel.address
+
+
+async def negotiate(
+    channel: FrontendChannel, tls: TlsConfig | None, requires_tls: bool
+) -> dict[str, str] | CancelRequest:
+    """Negotiates encryption and the version, and returns the client's parameters. Unless the server `requires_tls`,
+    a client on this machine may do without."""
+    offers = {_TLS, _GSS}
+    while (code := int.from_bytes((body := await channel.startup(MAX_STARTUP_BYTES))[:4], "big")) in offers:
+        offers.remove(code)
+        if code == _TLS and tls is not None:
+            await channel.encrypt(tls.context)
+        else:
+            channel.send(b"N")
+            await channel.flush()
+    if code == _CANCEL:
+        return CancelRequest(body[4:])
+    if code >> 16 != _VERSION >> 16:
+        message = f"unsupported frontend protocol {code >> 16}.{code & 0xFFFF}: the server supports 3.0"
+        raise FatalError(message, "0A000")
+    if requires_tls and not channel.is_encrypted:
+        raise FatalError("connections must use TLS", "28000", "Connect with sslmode=verify-full sslrootcert=ca.crt.")
+    if tls is not None and not channel.is_encrypted and not ipaddress.ip_address(channel.address).is_loopback:
+        raise FatalError("connections from other machines must use TLS", "28000", "Connect with sslmode=verify-full.")
+    fields, parameters = MessageReader(body[4:]), dict[str, str]()
+    while name := fields.string():
+        parameters[name] = fields.string()
+    unknown = [name for name in parameters if name.startswith("_pq_.")]
+    if code != _VERSION or unknown:
+        channel.send(messages.framed(b"v", struct.pack(">II", _VERSION, len(unknown)) + messages.strings(*unknown)))
+    return {name: value for name, value in parameters.items() if name not in unknown}
+
+
+async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Account:
+    """Raises FatalError unless the client knows the password of a user who may read."""
+    name, address = parameters.get("user", "")[:200], normalize_address(channel.address)
+    login = await users.run_login_step(address, lambda: _login_of(name))
+    binding = tls.binding if tls is not None and channel.is_encrypted else b""
+    exchange = scram.ScramServer(name, login and login.verifier, binding)
+    try:
+        mechanisms = [scram.SCRAM_SHA_256_PLUS, scram.SCRAM_SHA_256] if binding else [scram.SCRAM_SHA_256]
+        first = MessageReader(await _sasl_round_trip(channel, _SASL, messages.strings(*mechanisms, "")))
+        final = await _sasl_round_trip(channel, _CHALLENGE, exchange.challenge(first.string(), first.cell() or b""))
+        proof = await users.run_login_step(address, lambda: _verify_rate_limited(exchange, final, name, address))
+    except ValueError as error:
+        raise FatalError(str(error)) from None
+    if proof is None or login is None:
+        raise FatalError(f'password authentication failed for user "{name}"', "28P01")
+    channel.send(messages.authentication(_FINAL, proof) + messages.authentication(_OK))
+    if not login.account.may_read:
+        message = f'the user "{name}" may not read the store'
+        raise FatalError(message, "28000", "That requires the group readers or writers.")
+    return login.account
+
+
+def _login_of(name: str) -> Login | None:
+    return _admin_login(admin_password()) if name == ADMIN_USER else users.look_up(username=name)
+
+
+@cache
+def _admin_login(password: str) -> Login:
+    """The web server lists the connections with this account (activity.py). No client of the store accepts its id."""
+    return Login(Account(-1, ADMIN_USER, "", may_read=True, may_write=False), scram.new_verifier(password))
+
+
+async def _sasl_round_trip(channel: FrontendChannel, step: int, data: bytes) -> bytes:
+    channel.send(messages.authentication(step, data))
+    await channel.flush()
+    kind, body = await channel.message(MAX_STARTUP_BYTES)
+    if kind != b"p":
+        raise FatalError(f"expected a SASL response, got the message type {kind[0]}")
+    return body
+
+
+def _verify_rate_limited(exchange: scram.ScramServer, final: bytes, name: str, address: str) -> bytes | None:
+    attempt = LoginAttempt((f"sql user {name} at {address}", USER_AT_ADDRESS), (f"sql address {address}", ADDRESS))
+    if wait_s := attempt.begin():
+        raise FatalError(f"too many wrong passwords: try again in {math.ceil(wait_s)} seconds", "28000")
+    if (proof := exchange.verify(final)) is not None:
+        attempt.succeeded()
+    return proof
+
+
+def startup_settings(parameters: dict[str, str]) -> dict[str, str]:
+    """Returns the settings among the client's parameters, including those in `options`."""
+    options = parameters.get("options", "").strip()
+    if not re.fullmatch(f"(?>{_OPTION.pattern})*+", options):
+        raise FatalError("options may only have settings, as in -c name=value", "42601")
+    found = {name.replace("-", "_"): re.sub(r"\\(.)", r"\1", value) for name, value in _OPTION.findall(options)}
+    found |= {name: value for name, value in parameters.items() if name not in ("user", "database", "options")}
+    return {name.lower(): value for name, value in found.items()}

@@ -1,1 +1,0 @@
-"""Frames messages, logs clients in, and converts values between PostgreSQL's formats."""
