@@ -419,7 +419,8 @@ def test_a_cached_result_beyond_the_quota_comes_from_the_shards_in_pages(client)
     sql = f"SELECT {', '.join(['bytes'] * 60)} FROM account WHERE id % 1000 % 999 < $1"
     assert len(client.query(sql, [2])) == 1
     first = client.submit(Request([Statement(sql, [999], may_spool=True)], TIMEOUT_MS)).results[0]
-    assert first.rows and not first.next.startswith(SPOOLED)
+    assert first.rows
+    assert not first.next.startswith(SPOOLED)
 
 
 def test_a_search_that_ignores_case_uses_the_cache(client):

@@ -52,7 +52,7 @@ class SqlServer:
         self.process.terminate()
         self.process.wait(TIMEOUT_S)
         assert self.log.read_text() == "", "the server logs only its bugs"
-        assert "because of a bug" not in "".join(log.read_text() for log in self.log.parent.glob("n*"))
+        assert "because of a bug" not in "".join(log.read_text() for log in self.cluster.directory.glob("nodes/n*/log"))
 
     def _is_up(self) -> bool:
         with contextlib.suppress(psycopg.OperationalError), self.connect():

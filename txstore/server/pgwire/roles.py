@@ -47,7 +47,7 @@ class _Parser:
 
     def statement(self) -> Edit:
         tokens = self._tokens
-        if (verb := tokens.command.tokens[0].text) in ("grant", "revoke"):
+        if (verb := tokens.next()) in ("grant", "revoke"):
             return self._membership(verb == "grant")
         noun = tokens.next()
         if verb == "drop":
