@@ -32,13 +32,13 @@ from nodes import compiled
 
 # Each folder here becomes one library, so that they compile in parallel. A module goes to the first one that has it.
 FOLDERS = (
-    "core/paxos", "core/raft", "core/txn", "core", "gateway/sessions", "gateway", "network", "recorders", "replicas",
-    "reports", "runtime", "storage",
+    "core/paxos", "core/raft", "core/txn", "core", "gateway/execution", "gateway/sessions", "gateway", "network",
+    "recorders", "replicas", "reports", "runtime", "storage",
 )  # fmt: skip
 SQL_MODULES = (
     "sql/binding.py", "sql/gather/changes.py", "sql/gather/indexes.py", "sql/gather/rows.py",
     "sql/inline/evaluation.py", "sql/inline/operators.py", "sql/keys.py", "sql/literals.py",
-    "sql/prepare.py", "sql/values/text_format.py",
+    "sql/prepare.py", "sql/time_budget.py", "sql/values/text_format.py",
 )  # fmt: skip
 WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py")  # the SQL server loads these too
 # The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or

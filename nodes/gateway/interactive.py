@@ -206,6 +206,16 @@ class InteractiveTxn:
 
     # -- statements
 
+    def may_read_beside(self, query: BoundStatement) -> bool:
+        """Returns whether a query under READ COMMITTED needs nothing of this transaction."""
+        return not (self.is_done or self.is_busy or self._is_failed or self._access.has_written_for(query))
+
+    def note_query(self, sql: str, query: BoundStatement) -> None:
+        """Records such a query for the trace and the list of running work."""
+        self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
+        self.record.add_statements(self.last)
+        self.record.add_plans([query])
+
     def _execution(self, deadline: int) -> Executor:
         return Executor(self._registry.gateway, self._access, self.user, deadline)
 

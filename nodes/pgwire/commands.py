@@ -145,7 +145,7 @@ def cached(text: str) -> tuple[SqlCommand, ...] | None:
         return None
     if (found := _by_text.get(text)) is not None:
         return found
-    if (known := _by_shape.get(tuple(split_literals(text)[0]))) is None:
+    if (known := _by_shape.get(split_literals(text)[0])) is None:
         return None
     command, trailing = known
     return (msgspec.structs.replace(command, sql=text[command.start : len(text) - trailing]),)
@@ -155,7 +155,7 @@ def remember(text: str, found: tuple[SqlCommand, ...]) -> None:
     """Django writes values into its texts. No value changes the command of a statement that only the store reads."""
     if len(text) > CACHED_CHARACTERS:
         return
-    shape = tuple(split_literals(text)[0])
+    shape = split_literals(text)[0]
     if len(_by_text) + len(_by_shape) >= CACHED_TEXTS:
         _by_text.clear()
         _by_shape.clear()

@@ -14,7 +14,7 @@ from nodes.pgwire.encodings import UTF8, Encoding
 from nodes.pgwire.errors import sql_error
 from txstore.protocol.requests import Column
 
-Cells = Sequence[bytes | None]
+Cells = list[bytes | None]
 Row = list[str | None]
 
 # These are the types of the messages that a client sends.
@@ -39,7 +39,8 @@ class MessageReader:
         return self._body[self.at - count : self.at]
 
     def count(self) -> int:
-        return int.from_bytes(self.take(2), "big")
+        data = self.take(2)
+        return data[0] << 8 | data[1]
 
     def integer(self) -> int:
         return int.from_bytes(self.take(4), "big", signed=True)
@@ -48,11 +49,14 @@ class MessageReader:
         """Reads a count, and so many numbers of the type that has this `code` in the module struct."""
         if not (count := self.count()):
             return []
+        if count == 1 and code == "H":
+            return [self.count()]
         layout = f">{count}{code}"
         return list(struct.unpack(layout, self.take(struct.calcsize(layout))))
 
     def string(self) -> str:
-        return self._encoding.decode(self.take(self._body.find(0, self.at) + 1 - self.at or -1)[:-1])
+        data = self.take(self._body.find(0, self.at) + 1 - self.at or -1)[:-1]
+        return data.decode() if data.isascii() else self._encoding.decode(data)
 
     def cell(self) -> bytes | None:
         length = self.integer()
@@ -119,7 +123,7 @@ def _field(column: Column, format: int, encoding: Encoding) -> bytes:
     return strings(column.name, encoding=encoding) + details
 
 
-def cells(values: Cells) -> bytes:
+def cells(values: Sequence[bytes | None]) -> bytes:
     """Returns each value after its length."""
     return b"".join([_NULL if each is None else len(each).to_bytes(4, "big") + each for each in values])
 
@@ -134,6 +138,18 @@ def copy_response(kind: bytes, is_binary: bool, width: int) -> bytes:
 
 
 def text_rows(rows: list[Row], encoding: Encoding) -> bytes:
-    if encoding.is_unicode:
+    if encoding is UTF8:
         return b"".join([data_row([None if each is None else each.encode() for each in row]) for row in rows])
     return b"".join([data_row([None if each is None else encoding.encode(each) for each in row]) for row in rows])
+
+
+class Bind:
+    """Holds the fields of a Bind message."""
+
+    def __init__(self, fields: MessageReader) -> None:
+        self.portal = fields.string()
+        self.statement = fields.string()
+        self.parameter_formats = fields.numbers("H")
+        self.cells = [fields.cell() for _ in range(fields.count())]
+        self.result_formats = fields.numbers("H")
+        fields.end()

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
 
+import msgspec
+
 from nodes.pgwire import encodings
 from nodes.pgwire.errors import sql_error
 from txstore.errors import NotSupported, TooLarge
@@ -191,7 +193,8 @@ class SessionSettings:
     `statement_timeout_ms` limits a whole statement, and is 0 unless the client has set it. `request_timeout_ms` limits
     each of its requests, such as a batch of COPY. The request gets the longer `timeout_ms`, to learn its outcome."""
 
-    def __init__(self, user: str, pid: int, database: DatabaseInfo = _DEFAULT_DATABASE) -> None:
+    def __init__(self, user: str, pid: int, database: DatabaseInfo = _DEFAULT_DATABASE, user_id: int = 0) -> None:
+        self._user_id = user_id
         self.version = 0  # counts the changes
         self._pid = pid
         self._database = database
@@ -224,7 +227,10 @@ class SessionSettings:
         if new := self._values.keys() - self._defaults.keys():
             self._defaults = self._defaults | dict.fromkeys(new, "")
         self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
+        self.reads_all_latest = not (self.reads_past or self[SHARD])
+        self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))  # see `KnownReads`
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
+        self.has_timeouts = any(self.timeouts_ms.values())
         timeout_ms = _milliseconds(self["statement_timeout"])
         is_explicit = "statement_timeout" in self._values
         self.statement_timeout_ms = timeout_ms if is_explicit else 0

@@ -30,13 +30,13 @@ from nodes.sql.plan import (
     SearchPlan,
     ShardSql,
 )
-from nodes.sql.schema import BYTEA, CATALOG_TABLE, SKIP_LOCKED, Fragment, Lock, RowLocks, TableDef
+from nodes.sql.schema import BIGINT, BYTEA, CATALOG_TABLE, INT, SKIP_LOCKED, Fragment, Lock, RowLocks, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.text import MAX_PARAMETERS
 from nodes.sql.time_budget import check_copies
 from nodes.sql.values import types
 from nodes.sql.values.functions import evaluate
-from nodes.sql.values.text_format import reader
+from nodes.sql.values.text_format import is_small_number, reader
 from txstore.errors import BadRequest, ConstraintViolation, StoreError, TooLarge
 from txstore.protocol.requests import Description, Params, Value
 
@@ -372,6 +372,13 @@ def _is_checked_first(plan: Plan) -> bool:
     return bool(gathered.tables) and not (gathered.runs_code or gathered.has_effects or gathered.sets_sequences)
 
 
+def _has_integer_literals(plan: Plan) -> bool:
+    """Returns whether a template takes every number of nine digits for each of its literals."""
+    if plan.template is None or plan.template.casts.current:
+        return False
+    return {INT, BIGINT}.issuperset(plan.parameters[-len(plan.template.literals) :])
+
+
 class Binder:
     """Holds a plan together with everything that binding can compute in advance."""
 
@@ -382,6 +389,7 @@ class Binder:
         self.has_lists = any(name not in types.NATIVE.values() for name in plan.parameters)
         self._merge = MergePlan(tuple([at for at, column in enumerate(plan.columns) if types.decoder(column.type)]))
         self._grants = plan.grants if _is_checked_first(plan) else []
+        self._has_integer_literals = _has_integer_literals(plan)
         self.pushdown: SearchBinder | InsertBinder | None = None
         if isinstance(plan.pushdown, SearchPlan):
             self.pushdown = SearchBinder(plan, plan.pushdown, self._merge)
@@ -425,6 +433,8 @@ class Binder:
         """Returns whether this template may run with these values of its literals."""
         assert self.plan.template is not None, "only a template has literals"
         casts, count = self.plan.template.casts, len(texts)
+        if self._has_integer_literals and all(is_small_number(text) for text in texts):
+            return True
         if not all(map(has_plain_form, self.plan.parameters[-count:], texts)):
             return False
         try:

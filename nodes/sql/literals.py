@@ -16,6 +16,7 @@ import msgspec
 from nodes.sql import schema
 from nodes.sql.time_budget import LOOP_BUDGET
 from nodes.sql.values import arrays, inet, intervals, types
+from nodes.sql.values.text_format import is_small_number
 from txstore.protocol.lexer import split_literals
 
 MAX_ELEMENTS = 200
@@ -69,6 +70,8 @@ class SplitText:
 
 def _kind(literal: str) -> str:
     """Literals of one kind are parsed and typed alike. A number's size gives its type, and its sign is an operator."""
+    if is_small_number(literal):
+        return schema.INT
     if not _DECIMAL.fullmatch(literal):
         return STRING if _STRING.fullmatch(literal) else ""
     sign = "-" if literal[0] == "-" else ""

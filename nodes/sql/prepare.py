@@ -65,7 +65,8 @@ def _split(statement: Statement) -> SplitText | None:
         return None
     if "\0" in statement.sql or isinstance(statement.params, dict):
         return None
-    if sum(map(len, statement.sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:  # an estimate is enough
+    is_long = len(statement.sql) > MAX_TEMPLATE_CHARACTERS
+    if is_long and sum(map(len, statement.sql.split("'")[::2])) > MAX_TEMPLATE_CHARACTERS:  # an estimate is enough
         return None
     split = SplitText(statement.sql)
     return split if any(split.kinds) else None

@@ -44,7 +44,7 @@ class TimeBudget:
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, *exc_info: object) -> None:
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
         self.end()
 
     def begin(self, milliseconds: float) -> None:

@@ -1,4 +1,5 @@
-"""Limits the Python calls that all nodes together make for the common statements of an application.
+"""Limits the Python calls that all nodes together make for the common statements of an application, from the bytes
+of its query to those of the answer.
 
 The cluster has three nodes and six shards, the plans are known, and the role has only GRANTs. Each statement has its
 values in its text, as from Django. No tick falls into a statement, so the counts do not depend on the machine.
@@ -12,18 +13,19 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
 from types import FrameType
 from typing import Any
 
 import pytest
 
-from tests.sim.lockstep import USER, Client, lockstep, roles_sql
+from tests.pgwire.raw import SYNC, bind, describe, execute, parse
+from tests.sim.lockstep import lockstep, roles_sql
 from tests.sim.small_shop import ROWS, SCHEMA
-from txstore.protocol.messages import COMMIT, RUN, TxnRequest
-from txstore.protocol.requests import Isolation, Request, Statement
+from tests.sim.sql_sessions import SimServer, SimSession
 
 BY_KEY = "SELECT id, email, name FROM customers WHERE id = {0} LIMIT 21"
+PREPARED = BY_KEY.format("$1")
+EXECUTIONS = {row: bind(str(row).encode()) + describe("P") + execute() + SYNC for row in ROWS}
 BY_UNIQUE = "SELECT id, email, name FROM customers WHERE email = 'c{0}' LIMIT 21"
 JOIN = """SELECT l.id, o.total, c.name FROM lines l JOIN orders o ON l.order_id = o.id
 JOIN customers c ON o.customer_id = c.id WHERE l.order_id = {0}"""
@@ -35,6 +37,7 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 # Several statements are a transaction block.
 BUDGETS = {
     "read by key": (310, [BY_KEY]),
+    "prepared read by key": (310, [PREPARED]),
     "read by a unique column": (1_040, [BY_UNIQUE]),
     "join by keys": (1_300, [JOIN]),
     "first rows of an index": (1_850, [NEWEST]),
@@ -47,10 +50,10 @@ BUDGETS = {
 
 
 @pytest.fixture(scope="module")
-def client() -> Iterator[Client]:
+def session() -> Iterator[SimSession]:
     grant = "GRANT SELECT, INSERT, UPDATE ON customers, orders, lines TO app"
     with lockstep(*SCHEMA, roles_sql(), grant, shards=6) as cluster:
-        yield Client(cluster, 1)
+        yield SimServer(cluster).connect()
 
 
 @contextmanager
@@ -71,27 +74,22 @@ def counting_calls() -> Iterator[Counter[str]]:
         sys.setprofile(None)
 
 
-def run(client: Client, texts: list[str], row: int) -> None:
-    gateway = client.driver.gateway
-    statements = [Statement(text.format(row), as_text=True, isolation=Isolation.READ_COMMITTED) for text in texts]
-    if len(statements) == 1:
-        request = Request(statements, needs_snapshot_ts=False)
-        client.rounds_of(partial(gateway.submit, request, USER, False, b"", lambda id: None))
-        return
-    client.rounds_of(partial(gateway.interactive.begin, USER, b""))
-    calls = [TxnRequest(0, client.response.id, RUN, 0, [statement], user=USER) for statement in statements]
-    for call in (*calls, TxnRequest(0, client.response.id, COMMIT, user=USER)):
-        client.rounds_of(partial(gateway.interactive.handle, call))
+def run(session: SimSession, texts: list[str], row: int) -> None:
+    for text in texts if len(texts) == 1 else ["BEGIN", *texts, "COMMIT"]:
+        session.send(EXECUTIONS[row] if text == PREPARED else text.format(row))
+        session.wait()
 
 
 @pytest.mark.parametrize("case", BUDGETS)
-def test_a_statement_stays_within_its_budget_of_calls(client: Client, case: str) -> None:
+def test_a_statement_stays_within_its_budget_of_calls(session: SimSession, case: str) -> None:
     budget, texts = BUDGETS[case]
+    session.run(parse(PREPARED), SYNC)
     for row in ROWS:  # makes the plans
-        run(client, texts, row)
-    with client.cluster.without_ticks(), counting_calls() as calls:
+        run(session, texts, row)
+    with session.server.cluster.without_ticks(), counting_calls() as calls:
         for row in ROWS:
-            run(client, texts, row)
+            run(session, texts, row)
+    assert not [each for each in session.answers() if isinstance(each, str) and each[0].isdigit()], "there are errors"
     total = calls.total() // len(ROWS)
     print(
         f"\n{case}: {total}", *[f"{count // len(ROWS)} {module}" for module, count in calls.most_common(12)], sep=", "

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from itertools import islice
+from functools import lru_cache
 from typing import NamedTuple
 
 from txstore.errors import TooLarge
@@ -28,8 +28,10 @@ _TOKEN = re.compile(
     re.S | re.X,
 )
 # No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
+# The first one only saves steps in the lists of columns that an ORM writes.
 _PIECE_AND_LITERAL = re.compile(
-    rf"""(?P<piece>(?:[^\w$"'./-]++|{_QUOTED_NAME}"|{_DOLLAR_STRING}|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.(?![0-9])
+    rf"""(?P<piece>(?:{_QUOTED_NAME}"\.{_QUOTED_NAME}",\ |[^\w$"'./-]++|{_QUOTED_NAME}"|{_DOLLAR_STRING}
+    |(?![eE]')(?:[^\W0-9]|\$)[\w$]*+\ *+|\.(?![0-9])
     |{_LINE_COMMENT}|/\*(?:(?!/\*).)*?\*/|/(?!\*)|(?<=[\w)"])-|-(?![0-9]))*)
     (?:(?P<literal>(?:(?:{_STRING}')+|{_ESCAPED_STRING}')(?!')|-?{_NUMBER})|(?P<rest>.*))""",
     re.S | re.X,
@@ -73,15 +75,21 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
             raise TooLarge(message)
 
 
-def split_literals(sql: str) -> tuple[list[str], list[str]]:
+@lru_cache(maxsize=8)  # a session and then the gateway look at the same text
+def split_literals(sql: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Returns the pieces of a text, and the string or the signed number after each, which is "" after the last one.
     From a nested comment or a malformed token on, the rest is one piece. So is a text with too many literals."""
-    matches = [match.groups("") for match in islice(_PIECE_AND_LITERAL.finditer(sql), MAX_LITERALS + 2)]
-    if len(matches) > 1 and not matches[-2][2]:
-        matches.pop()  # the pattern also matches the nothing after the last piece
-    if len(matches) > MAX_LITERALS:
-        return [sql], [""]
-    return [piece + rest for piece, _, _, rest in matches], [literal for _, _, literal, _ in matches]
+    pieces: list[str] = []
+    literals: list[str] = []
+    at = 0
+    while len(pieces) < MAX_LITERALS and (match := _PIECE_AND_LITERAL.match(sql, at)):
+        literal = match["literal"]
+        if literal is None:
+            return (*pieces, sql[at:]), (*literals, "")
+        pieces.append(match["piece"])
+        literals.append(literal)
+        at = match.end()
+    return (sql,), ("",)
 
 
 def words_of(sql: str) -> str:

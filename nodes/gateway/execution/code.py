@@ -85,9 +85,8 @@ class CodeExecutor(SpillingExecutor):
                     return await self._finish(run)
         except LockNotAvailable:
             if self._may_catch_lock_errors and self._reads.searches is not None:
-                raise Restart(
-                    Reason.SEARCH_ABANDONED
-                ) from None  # only a scan that locks can pass the error to its own statement
+                # Only a scan that locks can pass the error to its own statement.
+                raise Restart(Reason.SEARCH_ABANDONED) from None
             raise
         finally:
             self._limit_lock_waits(0)

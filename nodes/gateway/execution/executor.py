@@ -127,10 +127,8 @@ class Executor:
         if bound.description is not None:
             return [Result(list(bound.columns), description=bound.description)]
         gathered, access = bound.gathered, self._access
-        entries = [] if gathered is None else [(id, version) for _, id, version in gathered.entries]
-        reads = ShardReads(self._gateway.statements, access, self._user, self._deadline, entries)
-        reads.absent = bound.absent
-        reads.grants = [] if gathered is None else gathered.grants
+        reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
+        reads.rely_on_plan(bound)
         reads.searches = self._searches
         reads.log = [] if bound.is_explained else None
         if bound.constraints is not None and isinstance(access, LockingAccess):
@@ -141,9 +139,7 @@ class Executor:
         if gathered is not None:
             with suppress(IndexUnusable):
                 result = await self._gathered(reads, number, bound, gathered)
-                self._gateway.statistics.record_access(
-                    [(int(shard[1:]), each) for (_, shard), each in reads.touched.items()]
-                )
+                self._gateway.statistics.record_access(reads.accesses())
                 return [explain.gathered(reads, bound, result) if bound.is_explained else result]
             self._gateway.statistics.record_access(bound.fragments.items())
         if bound.is_explained:

@@ -128,14 +128,16 @@ class GatherExecutor:
                 self._gateway.spool.delete(directory)
 
     async def _run_and_check(self) -> GatherResult:
+        failure: StoreError | None = None
         try:
             with self._inherit_priority():
                 found = await self._run_at_any_size()
         except (BadRequest, ConstraintViolation) as error:
+            failure = error
             found = GatherResult(error=error.info)
         await self._reads.validate_plan()  # an outdated plan may also have caused the error
         if found.error is not None:
-            raise StoreError.of(found.error)
+            raise failure or StoreError.of(found.error)
         access = self._reads.access
         if isinstance(access, LockingAccess):
             await self._reads.check(access.defer(self._checks))

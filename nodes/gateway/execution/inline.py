@@ -51,6 +51,10 @@ class InlineExecutor:
         self._size = length_of(gathered.values)
 
     async def select(self, reads: ShardReads) -> GatherResult | None:
+        selected = await self.select_rows(reads)
+        return None if selected is None else self._result(selected, len(selected), [])
+
+    async def select_rows(self, reads: ShardReads) -> list[rows.Row] | None:
         """Only PostgreSQL tells which rows of a snapshot FOR UPDATE has chosen."""
         inline = self._inline_plan
         if not isinstance(inline, InlineSelect) or reads.searches is not None or self._gathered.page is not None:
@@ -65,7 +69,7 @@ class InlineExecutor:
             return None
         operators.fallbacks = 0
         reads.row_count += run.row_count
-        return self._result(run.result, len(run.result), [])
+        return run.result
 
     async def _run_rounds(self, run: SelectRun, reads: ShardReads) -> bool:
         """Returns whether the run has its result."""

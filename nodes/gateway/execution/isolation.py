@@ -18,7 +18,7 @@ from typing import TypeVar
 from nodes.gateway.base.restarts import Reason, Restart, with_restarts
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
-from nodes.sql.plan import BoundStatement, InlineUpdate
+from nodes.sql.plan import BoundStatement, InlineInsert, InlineUpdate
 from nodes.sql.schema import SKIP_LOCKED, Fragment
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
@@ -41,9 +41,18 @@ def choose_search(level: Isolation, bounds: list[BoundStatement], abandoned: lis
     is_paged = gathered is not None and gathered.page is not None
     if level is Isolation.SERIALIZABLE or is_paged or Search.IN_SNAPSHOT in abandoned:
         return Search.UNDER_LOCKS
+    if len(bounds) == 1 and _only_adds_rows(bounds[0]):
+        return Search.UNDER_LOCKS
     if len(bounds) == 1 and not abandoned and searches_by_key(bounds[0]):
         return Search.BY_KEY
     return Search.IN_SNAPSHOT
+
+
+def _only_adds_rows(bound: BoundStatement) -> bool:
+    if bound.kind != "insert" or bound.is_explained:
+        return False
+    gathered = bound.gathered
+    return gathered is None or (isinstance(gathered.plan.inline, InlineInsert) and not gathered.plan.resolves_conflicts)
 
 
 def is_plain_query(bound: BoundStatement) -> bool:

@@ -19,7 +19,7 @@ from nodes.sql.gather.constraints import NEW_CHILDREN, ConstraintCheck
 from nodes.sql.gather.reads import FragmentsByShard, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import IndexLookup, PlanRead, TakeTopN
-from nodes.sql.plan import IndexedTable
+from nodes.sql.plan import BoundStatement, IndexedTable
 from nodes.sql.schema import CATALOG_TABLE, NO_LAYER, Fragment, Lock, ShardRows, TableDef
 from nodes.sql.shard_map import ShardMap
 from txstore.errors import SnapshotTooOld, TooLarge
@@ -134,6 +134,16 @@ class ShardReads:
         new = tuple([each for each in entries if each not in self._entries])
         self._entries += new
         self._unvalidated += new
+
+    def rely_on_plan(self, bound: BoundStatement) -> None:
+        self.absent = bound.absent
+        if (gathered := bound.gathered) is not None:
+            self.grants = gathered.grants
+            self.rely_on([(id, version) for _, id, version in gathered.entries if id != CATALOG_TABLE])
+
+    def accesses(self) -> list[tuple[int, Fragment]]:
+        """Returns `touched` with the numbers of the shards."""
+        return [(int(shard[1:]), fragment) for (_, shard), fragment in self.touched.items()]
 
     def will_write(self, table: TableDef) -> None:
         """Has the next round wait for every LOCK TABLE that excludes writers."""

@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from nodes.gateway.sessions.base.channel import Channel
-from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for
+from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
+from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
+from nodes.gateway.sessions.short_path import ShortPath
 from nodes.gateway.sessions.statements import cursors, utility
 from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, ResultSet, size_of
 from nodes.pgwire import messages, types
@@ -41,12 +42,15 @@ MAX_BATCH_STATEMENTS = 1_000
 _PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
 _PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
 UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
+_IDLE, _IN_BLOCK, _FAILED = messages.framed(b"Z", b"I"), messages.framed(b"Z", b"T"), messages.framed(b"Z", b"E")
 _UNKNOWN = 705  # the type of a string literal
 
 
 class ProtocolHandler:
     def __init__(self, channel: Channel, session: SqlSession) -> None:
         self._channel, self._session = channel, session
+        self._short_path = ShortPath(session)
+        self._has_declined = False  # the statement has begun on the short path, and so has its time
         self._is_skipping = False  # after an error in the extended protocol, until Sync
         self._has_executed = False  # since the last ReadyForQuery
         self._undescribed: Portal | None = None  # its Describe waits for the Execute that follows
@@ -54,9 +58,24 @@ class ProtocolHandler:
     async def run(self) -> None:
         """Returns when the client sends Terminate. Raises ClientDisconnected or FatalError."""
         await self._ready()
-        # An idle session must not keep its last message.
-        while await self._process_message():
-            pass
+        while True:
+            self._session.release_message()
+            if not self._channel.has(HEADER_BYTES):
+                await self._channel.fill(HEADER_BYTES)
+            read = None if self._has_executed or self._is_skipping or self._has_declined else self._short_path.find()
+            if read is not None:
+                self._begin_statement()
+                self._has_declined = not await self._short_path.answer(read)
+                if not self._has_declined:
+                    await self._ready()
+            elif not await self._process_message():
+                return
+
+    def _begin_statement(self) -> None:
+        if not self._has_declined:
+            self._session.notifications.set_idle(False)
+            self._session.transactions.interrupts.clear_pending()
+            self._session.start_timeouts()
 
     async def _process_message(self) -> bool:
         """Returns whether the session goes on."""
@@ -64,8 +83,7 @@ class ProtocolHandler:
         if kind == TERMINATE:
             return False
         if kind not in _PASSIVE_MESSAGES:
-            self._session.notifications.set_idle(False)
-            self._session.start_timeouts()
+            self._begin_statement()
         if kind not in _HANDLERS:
             raise FatalError(f"invalid frontend message type {kind[0]}")
         if not self._is_skipping or kind == SYNC:
@@ -78,8 +96,8 @@ class ProtocolHandler:
         return True
 
     async def _handle(self, kind: bytes, body: bytes) -> None:
-        self._session.transactions.interrupts.clear_pending()
-        if kind in (QUERY, PARSE, BIND, EXECUTE):  # a failed check must not follow a statement that has committed
+        # A failed check must not follow a statement that has committed.
+        if self._session.user.needs_check and kind in (QUERY, PARSE, BIND, EXECUTE):
             await self._session.user.check()
         await _HANDLERS[kind](self, MessageReader(body, encoding=self._session.settings.encoding))
 
@@ -111,7 +129,8 @@ class ProtocolHandler:
         self._session.notifications.set_idle(block is None)
         self._session.mark_idle()
         self._has_executed = False
-        self._channel.send(messages.framed(b"Z", b"I" if block is None else b"E" if block.is_failed else b"T"))
+        self._has_declined = False
+        self._channel.send(_IDLE if block is None else _FAILED if block.is_failed else _IN_BLOCK)
         await self._channel.flush()
         self._session.retries.release()
         self._session.timeouts.on_idle(block is not None)
@@ -125,7 +144,8 @@ class ProtocolHandler:
     # -- the simple protocol
 
     async def _on_query(self, fields: MessageReader) -> None:
-        parsed = await self._session.split(fields.string())
+        text = fields.string()
+        parsed = await self._session.split(text)
         fields.end()
         self._session.statements.drop("")
         if not parsed:
@@ -135,11 +155,13 @@ class ProtocolHandler:
                 await self._session.retries.run(partial(self._run_all, parsed))
             else:
                 await self._run_all(parsed)
+        if len(parsed) == 1:
+            self._short_path.learn(text, parsed[0], [])
 
     async def _run_all(self, parsed: tuple[SqlCommand, ...]) -> None:
         session, tail = self._session, _start_of_tail(parsed)
         for at, command in enumerate(parsed):
-            session.mark_active(command)
+            session.mark_active(_shown(command))
             if at:
                 session.start_timeouts()
             if at == tail and self._can_batch(parsed[at:]) and (results := await self._try_batch(parsed[at:])):
@@ -199,7 +221,7 @@ class ProtocolHandler:
         formats = formats_for(codes or [], len(columns))
         binary: ValueTypes | None = None
         if BINARY in formats:
-            binary = await session.value_types(_oids_in(formats, [types.oid_of(each) for each in columns]))
+            binary = await session.value_types(oids_in(formats, [types.oid_of(each) for each in columns]))
             EncodeRows(binary, [], 0).run()  # refuses a type without a binary format
         if codes is None:
             self._send_columns(columns, [])
@@ -254,23 +276,23 @@ class ProtocolHandler:
         self._channel.send(messages.PARSE_COMPLETE)
 
     async def _on_bind(self, fields: MessageReader) -> None:
-        session, name = self._session, fields.string()
-        statement = session.statement(fields.string())
-        codes, count = fields.numbers("H"), fields.count()
-        cells = [fields.cell() for _ in range(count)]
+        session = self._session
+        bind = messages.Bind(fields)
+        name = bind.portal
+        cells = bind.cells
+        statement = session.statement(bind.statement)
         portal = Portal(statement, [])
-        portal.formats = fields.numbers("H")
-        fields.end()
+        portal.formats = bind.result_formats
         if len(cells) != len(statement.oids):
             message = f"bind message supplies {len(cells)} parameters, but the statement requires {len(statement.oids)}"
             raise sql_error("08P01", message)
         if name and session.portals.get(name) is not None:
             raise sql_error("42P03", f'portal "{name:.80}" already exists')
-        formats = formats_for(codes, len(cells))
+        formats = formats_for(bind.parameter_formats, len(cells))
         if BINARY in formats:
-            if 0 in _oids_in(formats, statement.oids):
+            if 0 in oids_in(formats, statement.oids):
                 await utility.describe(session, statement)
-            value_types = await session.value_types(_oids_in(formats, statement.oids))
+            value_types = await session.value_types(oids_in(formats, statement.oids))
             portal.params = await session.convert(DecodeParameters(value_types, cells, fields.at))
         else:
             portal.params = [None if cell is None else session.settings.encoding.decode(cell) for cell in cells]
@@ -305,7 +327,7 @@ class ProtocolHandler:
         if (command := portal.statement.command) is None:
             self._channel.send(messages.EMPTY_QUERY)
             return
-        self._session.mark_active(command)
+        self._session.mark_active(_shown(command))
         self._session.check_not_failed(command)
         retries = self._session.retries
         execute = partial(self._execute, name, portal, portal.rows is None, undescribed is portal, max_rows)
@@ -336,7 +358,7 @@ class ProtocolHandler:
             retries.can_retry and await self._channel.next_type() in _PIPELINED
         ):
             kind, body = await session.message()
-            session.start_timeouts()
+            self._begin_statement()
             await self._handle(kind, body)
         if retries.can_retry:
             await self._commit_before_sync()
@@ -373,6 +395,7 @@ class ProtocolHandler:
             _may_look_ahead(portal) and not may_fail and await self._session.retries.source.is_sync_next()
         )
         portal.rows = await utility.execute(self._session, portal)
+        self._short_path.learn(command.sql, command, portal.params)
 
     async def _on_close(self, fields: MessageReader) -> None:
         kind, name = fields.take(1), fields.string()
@@ -421,8 +444,9 @@ def _may_look_ahead(portal: Portal) -> bool:
     return command is not None and command.tag != "COPY"
 
 
-def _oids_in(formats: list[int], oids: list[int]) -> list[int]:
-    return [oid if format else types.TEXT for format, oid in zip(formats, oids, strict=True)]
+def _shown(command: SqlCommand) -> str:
+    """Hides passwords from the admin."""
+    return command.tag if command.kind == UTILITY and command.manages_roles else command.sql
 
 
 def _metered_size(parsed: tuple[SqlCommand, ...]) -> int:

@@ -90,3 +90,8 @@ def formats_for(codes: list[int], count: int) -> list[int]:
     if not {TEXT, BINARY}.issuperset(codes):
         raise sql_error("22023", f"unsupported format code: {max(codes)}")
     return codes if len(codes) == count else [codes[0]] * count
+
+
+def oids_in(formats: list[int], oids: list[int]) -> list[int]:
+    """Returns the ids for `ValueTypes`."""
+    return [oid if format else types.TEXT for format, oid in zip(formats, oids, strict=True)]

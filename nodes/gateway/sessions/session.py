@@ -29,7 +29,7 @@ from nodes.pgwire.errors import FatalError, notice_fields, sql_error
 from nodes.pgwire.settings import SessionSettings, is_on
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol import effects
-from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY
+from txstore.protocol.classifier import DDL, TRANSACTION_ENDS
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import SessionState, SignalBackend
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
@@ -52,7 +52,7 @@ class SqlSession:
         self.pid = pid
         self.channel = channel
         self.gateway = hub.system.gateway
-        self.settings = SessionSettings(user.account.role_name, pid, database)
+        self.settings = SessionSettings(user.account.role_name, pid, database, user.account.id)
         self.transactions = Transactions(self.gateway, user, self.settings, channel, self._on_lock_lost)
         on_lost = partial(self.terminate, "the temporary tables are lost, because their lease could not be renewed")
         temp_schema = TempSchema(self.settings, hub.system, on_lost)
@@ -91,11 +91,10 @@ class SqlSession:
         statement = Statement("", context=self.settings.context)
         self.gateway.statements.authorizer.assign_roles([statement], self.user.account.id)
 
-    def mark_active(self, command: SqlCommand) -> None:
+    def mark_active(self, sql: str) -> None:
         self._is_active = True
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
-        may_have_password = command.kind == UTILITY and command.manages_roles
-        self._current_sql = command.tag if may_have_password else command.sql[:SHOWN_CHARACTERS]
+        self._current_sql = sql[:SHOWN_CHARACTERS]
 
     def mark_idle(self) -> None:
         block = self.transactions.block
@@ -122,7 +121,7 @@ class SqlSession:
     async def close(self) -> None:
         self.transactions.roll_back()
         self.transactions.interrupts.stop_timer()
-        self._release_message()
+        self.release_message()
         self.retries.release()
         self.timeouts.stop()
         self.notifications.stop()
@@ -167,14 +166,12 @@ class SqlSession:
 
     async def message(self) -> tuple[bytes, bytes]:
         """Returns the client's next message. A long one counts against the user's memory until the next call."""
-        self._release_message()
+        self.release_message()
         source = self.retries.source
         if isinstance(source, Spool):
             await self.retries.yield_control()
             return source.message()
-        if source.has(HEADER_BYTES):
-            await self.retries.yield_control()
-        else:
+        if not source.has(HEADER_BYTES):
             await source.fill(HEADER_BYTES)
         length = source.length_at(0)
         if not 4 <= length <= MAX_FRONTEND_MESSAGE_BYTES:
@@ -185,7 +182,7 @@ class SqlSession:
             await source.fill(1 + length)
         kind, body = source.take(length)
         self.retries.record(kind, body)
-        if source.needs_flush:
+        if source.needs_flush or source.has(1):
             await self.retries.yield_control()
         return kind, body
 
@@ -196,7 +193,7 @@ class SqlSession:
             raise FatalError(str(error), error.sqlstate) from None
         self._message_bytes = size
 
-    def _release_message(self) -> None:
+    def release_message(self) -> None:
         self.user.release(self._message_bytes)
         self._message_bytes = 0
 

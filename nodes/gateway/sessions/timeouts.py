@@ -45,6 +45,8 @@ class SessionTimeouts:
 
     def _start(self, name: str) -> None:
         """As in PostgreSQL, a running timer keeps its time, unless the setting has become 0."""
+        if not (self._settings.has_timeouts or self._timers):
+            return
         if not (ms := self._settings.timeouts_ms[name]):
             self._stop(name)
         elif name not in self._timers:

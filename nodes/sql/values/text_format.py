@@ -68,13 +68,22 @@ _READERS: dict[str, Converter] = {
 
 
 @lru_cache(maxsize=1024)
+def is_small_number(text: str) -> bool:
+    """Most keys have at most nine digits, and then need no further check."""
+    return len(text) < 10 and text.isascii() and text.isdigit()
+
+
 def reader(type: str, zone: str) -> Converter:
     """Returns the function that converts a parameter or NULL to the engine's form, or raises BadRequest."""
     read = partial(_read_array, type[:-2], zone) if type.endswith("[]") else _READERS.get(type, str)
     if type == schema.TIMESTAMPTZ:
         read = partial(_read_datetime, type, zone)
 
+    takes_nine_digits = type in (schema.INT, schema.BIGINT)
+
     def convert(value: Value) -> Value:
+        if takes_nine_digits and isinstance(value, str) and is_small_number(value):
+            return int(value)
         if value is not None and not isinstance(value, str):
             raise BadRequest("the parameters of this statement must be texts", sqlstate="22P02")
         return None if value is None else read(types.check_text(value))

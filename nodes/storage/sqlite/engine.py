@@ -86,6 +86,7 @@ class SqliteEngine(SqliteStore):
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
         self._reader: SqliteConnection | None = None  # opened by the first read
+        self._is_plain: dict[int, bool] = {}  # by table, until the next write; see `_has_plain_rows`
         self._changes: list[PreUpdate] = []
         self._dirty_rows = 0  # rows changed in the evaluations' current local transaction
         super().__init__(path, CATALOG_DDL + _ENGINE_TABLES, clock)
@@ -390,11 +391,31 @@ class SqliteEngine(SqliteStore):
         try:
             if self._reader is None:
                 self._reader = self._main if self.path is None else open_file(self.path, self._clock, reader=True)
+            if self._has_plain_rows(self._reader, fragment, ts):
+                return _read_rows(self._reader, fragment, [*fragment.params, ts], budget_ms)
             return read_at(self._reader, fragment, ts, self._tables.is_materialized, budget_ms)
         except STORAGE_ERRORS as error:
             raise storage_error(error, self.path) from error
         except STATEMENT_ERRORS as error:
             raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
+
+    def _has_plain_rows(self, reader: SqliteConnection, fragment: Fragment, ts: int) -> bool:
+        """Returns whether a read needs nothing of what `read_at` looks up in the file. Only this thread changes
+        that."""
+        if len(fragment.tables) != 1 or fragment.since is not None or fragment.versions is not None:
+            return False
+        if self._applying or ts < self._watermarks.horizon:
+            return False
+        table = fragment.tables[0][0]
+        if table not in self._is_plain:
+            list(reader.execute(READS_SCHEMA))
+            is_hidden = bool(spills.hidden_between(reader, table, 0, UNCOMMITTED))
+            self._is_plain[table] = self._tables.is_materialized(table) and not is_hidden
+        return self._is_plain[table]
+
+    def begin(self) -> None:
+        self._is_plain.clear()
+        super().begin()
 
     def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:
         """Uses the main connection. Only the simulator calls this, because it has no worker processes."""
@@ -439,12 +460,16 @@ def read_at(
         params = [*fragment.params, *[spills.read_timestamp(connection, table, ts) for table, _ in fragment.tables]]
         all_exist = all(exists(table) for table, _ in fragment.tables)
         source = connection if all_exist else connection_for(fragment, connection)
-        with source.budget.limited_to(budget_ms):
-            rows = source.run(fragment.snapshot_sql, params, NO_TABLES)
-        return ShardRows(rows, len(rows), max(0, source.sandbox.steps) // STEPS_PER_ROW)
+        return _read_rows(source, fragment, params, budget_ms)
     finally:
         if connection.db.in_transaction:
             connection.execute("COMMIT")
+
+
+def _read_rows(connection: SqliteConnection, fragment: Fragment, params: list[Any], budget_ms: float) -> ShardRows:
+    with connection.budget.limited_to(budget_ms):
+        rows = connection.run(fragment.snapshot_sql, params, NO_TABLES)
+    return ShardRows(rows, len(rows), max(0, connection.sandbox.steps) // STEPS_PER_ROW)
 
 
 def _changes_at(

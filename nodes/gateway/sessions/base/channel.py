@@ -83,14 +83,21 @@ class Channel:
             self._reads_since_termination += 1
             if kind not in _AFTER_COMMIT or self._reads_since_termination > len(_AFTER_COMMIT):
                 self.check_termination()
+        body = self._received[start + HEADER_BYTES : start + 1 + length]
+        self.skip(1 + length)
+        return kind, body
+
+    def peek(self, max_bytes: int) -> bytes:
+        """Returns the next bytes, as far as they are at hand, unless the connection must end."""
+        return b"" if self._fatal_message or self.is_closed else self._received[self._at : self._at + max_bytes]
+
+    def skip(self, count: int) -> None:
         self._is_idle = False
-        self._at += 1 + length
-        self._unread_bytes -= 1 + length
-        body = self._received[start + HEADER_BYTES : self._at]
+        self._at += count
+        self._unread_bytes -= count
         if self._at > WINDOW_BYTES or self._at == len(self._received):
             self._received = self._received[self._at :]
             self._at = 0
-        return kind, body
 
     async def next_type(self) -> bytes:
         """Returns the type of the next message, and leaves the message unread."""

@@ -50,6 +50,10 @@ class UserState:
         self.account = account
         self._valid_until_ms = self.tasks.env.monotonic_ms() + _RECHECK_MS
 
+    @property
+    def needs_check(self) -> bool:
+        return self.tasks.scheduler.now_ms >= self._valid_until_ms or not self.account.may_read
+
     async def check(self) -> None:
         """Raises FatalError if the user may not read any more."""
         if self.tasks.scheduler.now_ms >= self._valid_until_ms:
@@ -126,6 +130,10 @@ class MeteredDict(Generic[T]):
     def __init__(self, user: UserState) -> None:
         self._user = user
         self._objects: dict[str, tuple[T, int]] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._objects
 
     def items(self) -> list[tuple[str, T]]:
         return [(name, each) for name, (each, _) in self._objects.items()]

@@ -1,0 +1,224 @@
+"""Runs a read by keys or by indexes whose text a session has sent before (docs/architecture/8-sql.md).
+
+All that does not depend on its values is ready: the role, the plan, and the description of its rows. The shards still
+check the plan and the grants.
+
+*Invariant*: a read here either has its whole result, or *declines*. It reports no error and never runs again, because
+the caller then runs the statement in the general way.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from nodes.core.limits import may_run_inline
+from nodes.gateway.base.authorizer import GRANTED
+from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.tasks import Future, Task
+from nodes.gateway.dispatch.reads import LATEST, MULTI_ROUND, Rows
+from nodes.gateway.execution.access import SnapshotAccess
+from nodes.gateway.execution.inline import MAX_FALLBACKS, RETRY_EVERY, InlineExecutor
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, parts_of
+from nodes.pgwire import messages
+from nodes.pgwire.encodings import UTF8
+from nodes.recorders import activity
+from nodes.sql.binding import Binder
+from nodes.sql.gather.reads import ReadContext
+from nodes.sql.literals import SplitText, as_parameter
+from nodes.sql.plan import BoundStatement, GatherStatement, InlineSelect
+from nodes.sql.prepare import key_of, prepare
+from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
+from nodes.sql.values.text_format import format_rows
+from nodes.storage.merge import results_of
+from nodes.workers.tasks import decode_rows
+from txstore.errors import StoreError
+from txstore.protocol.lexer import split_literals
+from txstore.protocol.requests import COMMITTED, Statement, Value
+
+MAX_KNOWN = 1_000
+MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
+
+
+class KnownRead:
+    """Serves all texts that differ from `sample` only in the literals of the plan's template, if it has one."""
+
+    def __init__(self, binder: Binder, sample: SplitText, needs_grants: bool) -> None:
+        plan = binder.plan
+        self.columns = list(plan.columns)
+        self.types = [column.type for column in plan.columns]
+        self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
+        self.declined = 0  # counts the runs in a row
+        self._binder = binder
+        self._sample = sample
+        self._needs_grants = needs_grants
+        self._variable = [] if plan.template is None else list(plan.template.literals)
+        self._variable_types = plan.parameters[len(plan.parameters) - len(self._variable) :]
+        self._fixed = [at for at in range(len(sample.literals)) if at not in self._variable]
+
+    def fits(self, text: SplitText) -> bool:
+        for at in self._fixed:
+            if text.literals[at] != self._sample.literals[at]:
+                return False
+        return text.kinds == self._sample.kinds
+
+    def bind(self, gateway: Services, text: SplitText | None, params: list[Any], now_us: int) -> BoundStatement | None:
+        LOOP_BUDGET.begin(TIME_BUDGET_MS)
+        try:
+            if text is not None:
+                literals = [text.value(at) for at in self._variable]
+                if not self._binder.takes_literals(literals):
+                    return None
+                params = params + [as_parameter(self._variable_types[at], each) for at, each in enumerate(literals)]
+            bound = self._binder.bind(0, params, gateway.host.shards, -1, now_us, True)
+        except (StoreError, BudgetExceeded):
+            return None
+        finally:
+            LOOP_BUDGET.end()
+        if self._needs_grants:
+            bound.have_shards_check_grants()
+        return bound
+
+
+class KnownReads:
+    """Keeps the known reads of a node until the catalog changes. A `scope` stands for a user with its settings."""
+
+    def __init__(self, gateway: Services) -> None:
+        self._gateway = gateway
+        self._catalog_version = -1
+        self._reads: dict[object, KnownRead] = {}
+
+    def find(self, scope: bytes, user: int, sql: str, params: list[Any], now_us: int) -> ReadRun | None:
+        gateway = self._gateway
+        if self._catalog_version != gateway.catalog.version or len(gateway.reads.running) > MAX_RUNNING:
+            return None
+        text: SplitText | None = None
+        known = self._reads.get((scope, sql))
+        if known is None:
+            known = self._reads.get((scope, split_literals(sql)[0]))
+            if known is None or not known.fits(text := SplitText(sql)):
+                return None
+        if known.declined >= MAX_FALLBACKS and known.declined % RETRY_EVERY:
+            known.declined += 1
+            return None
+        bound = known.bind(gateway, text, params, now_us)
+        return None if bound is None else ReadRun(gateway, user, known, bound)
+
+    def learn(self, scope: bytes, user: int, sql: str, statement: Statement) -> None:
+        """Takes a statement that has just run. `sql` is its text as the client has sent it."""
+        catalog = self._gateway.catalog
+        if self._catalog_version != catalog.version or len(self._reads) > MAX_KNOWN:
+            self._catalog_version = catalog.version
+            self._reads.clear()
+        text = SplitText(sql)
+        known = self._reads.get((scope, text.pieces))
+        if (scope, sql) in self._reads or (known is not None and known.fits(text)):
+            return
+        try:
+            with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
+                needs_grants = self._gateway.statements.authorizer.assign_roles([statement], user) == GRANTED
+                binder = self._binder_of(statement, needs_grants)
+        except (StoreError, BudgetExceeded):
+            return
+        if binder is not None and text.literals == SplitText(statement.sql).literals:
+            key = sql if binder.plan.template is None else text.pieces
+            self._reads[scope, key] = KnownRead(binder, text, needs_grants)
+
+    def _binder_of(self, statement: Statement, needs_grants: bool) -> Binder | None:
+        """Returns None unless the plan is cached, and can run here."""
+        gateway = self._gateway
+        binder = gateway.statements.plans.get(key_of(statement), gateway.catalog)
+        if (template := gateway.statements.plans.get_template(statement, gateway.catalog)) is not None:
+            statement, binder = template
+        if binder is None:
+            return None
+        bounds = prepare([statement], [binder].__getitem__, gateway.host.shards, 0).bounds
+        return binder if bounds and _is_short(bounds[0]) and (bounds[0].grants or not needs_grants) else None
+
+
+def _is_short(bound: BoundStatement) -> bool:
+    if bound.kind != "select" or not bound.reads_only or bound.is_explained or bound.catalog >= 0:
+        return False
+    if bound.reserved_table or bound.unlockable_table or 0 in bound.fragments:
+        return False
+    if bound.gathered is None:
+        return bound.is_direct and all(may_run_inline([each]) and each.tables for each in bound.fragments.values())
+    plan = bound.gathered.plan
+    return isinstance(plan.inline, InlineSelect) and not (plan.runs_code or plan.has_effects or plan.sequences)
+
+
+class ReadRun:
+    """Runs a known read once."""
+
+    def __init__(self, gateway: Services, user: int, known: KnownRead, bound: BoundStatement) -> None:
+        self.known = known
+        self.bound = bound
+        self._gateway = gateway
+        self._user = user
+        self._begun_us = gateway.host.env.clock_us()
+        self._done: Future[None] = Future()
+        self._by_shard: Rows | None = None
+        self._selected: list[list[Value]] | None = None
+
+    def start(self, deadline: int) -> Future[None]:
+        if (gathered := self.bound.gathered) is None:
+            parts = parts_of([self.bound])
+            self._gateway.reads.begin(parts, deadline, None, self._on_rows, _ignore, None, self._user, LATEST)
+        else:
+            Task(self._select(gathered, deadline), self._done.resolve)
+        return self._done
+
+    def _on_rows(self, ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
+        if error is None and stale < 0:
+            self._by_shard = rows
+        self._done.resolve()
+
+    async def _select(self, gathered: GatherStatement, deadline: int) -> None:
+        gateway = self._gateway
+        access = SnapshotAccess(gateway.reads, self._user)
+        access.mode = MULTI_ROUND
+        reads = ShardReads(gateway.statements, access, self._user, deadline)
+        reads.rely_on_plan(self.bound)
+        context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.spill_rows)
+        try:
+            selected = await InlineExecutor(gateway, context, self.bound, gathered).select_rows(reads)
+            if selected is not None and reads.row_count < gateway.host.constants.table_cache_rows:
+                await reads.validate_plan()
+                gateway.statistics.record_access(reads.accesses())
+                self._selected = selected
+        except (StoreError, StalePlan):
+            return
+
+    def finish(self) -> list[list[Value]] | None:
+        """Returns the rows as texts, or None if it declines."""
+        try:
+            rows = self._rows()
+        except (StoreError, BudgetExceeded):
+            rows = None
+        self.known.declined += 1
+        if rows is not None:
+            host = self._gateway.host
+            seconds = (host.env.clock_us() - self._begun_us) / 1e6
+            self.known.declined = 0
+            self.bound.row_count = len(rows)
+            self._gateway.statistics.record_run([self.bound], self._user, seconds, False)
+            host.counts.add(activity.READ)
+            host.counts.finished("read", COMMITTED, seconds)
+        return rows
+
+    def _rows(self) -> list[list[Value]] | None:
+        if self._selected is not None:
+            return format_rows(self._selected, self.known.types, self.bound.zone)
+        by_shard = self._by_shard
+        if by_shard is None or sum([len(encoded) for encoded in by_shard.values()]) > MAX_MERGED_BYTES:
+            return None
+        if len(by_shard) == 1:
+            return format_rows(decode_rows(by_shard.popitem()[1])[0].rows, self.known.types, self.bound.zone)
+        self.bound.as_text = True
+        with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
+            return results_of([self.bound], {shard: decode_rows(each) for shard, each in by_shard.items()})[0].rows
+
+
+def _ignore(canceller: object) -> None:
+    """Such a read has a near deadline, so nobody cancels it."""

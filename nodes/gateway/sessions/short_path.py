@@ -1,0 +1,169 @@
+"""Answers a known read (execution/known_reads.py) straight from the client's bytes.
+
+It takes a Query, or the Bind, Execute and Sync with which drivers run a prepared statement.
+
+*Invariant*: the messages stay unread until the read has its rows. So if it declines, the handler finds them unchanged.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from nodes.core.replicated_log import TICK_MS
+from nodes.gateway.execution.known_reads import ReadRun
+from nodes.gateway.sessions.base.channel import HEADER_BYTES
+from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for, oids_in
+from nodes.gateway.sessions.session import SqlSession
+from nodes.gateway.sessions.store.result_sets import ResultSet
+from nodes.pgwire import messages
+from nodes.pgwire.commands import CACHED_CHARACTERS, SqlCommand
+from nodes.pgwire.conversions import DecodeParameters, ValueTypes
+from nodes.pgwire.encodings import UTF8
+from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
+from nodes.sql.time_budget import length_of
+from txstore.errors import StoreError, TooManyRequests
+from txstore.protocol.classifier import READ
+from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
+
+MAX_WAIT_MS = 500  # the general way can be cancelled, shows up as running work, and takes part in finding deadlocks
+
+_EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # all rows of the unnamed portal
+_DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
+
+
+class ShortPath:
+    """Serves one session. Between `find` and `answer`, it knows the messages of one read."""
+
+    def __init__(self, session: SqlSession) -> None:
+        self._session = session
+        self._known = session.gateway.known_reads
+        self._length = 0  # of the messages
+        self._sql = ""
+        self._statement: PreparedStatement | None = None
+        self._describes = False
+
+    def learn(self, sql: str, command: SqlCommand, params: Row) -> None:
+        """Takes a statement that has run in the general way."""
+        if command.kind != READ or command.tokens or command.may_read_catalogs or len(sql) > CACHED_CHARACTERS:
+            return
+        if self._is_open() and not command.literals and length_of(params) < CACHED_CHARACTERS:
+            settings = self._session.settings
+            statement = Statement(command.sql, params, as_text=True, context=settings.context, times=settings.times)
+            self._known.learn(settings.plan_scope, self._session.user.account.id, sql, statement)
+
+    def _is_open(self) -> bool:
+        """Returns whether the session's next query reads the latest rows, in a snapshot of its own."""
+        session = self._session
+        if not session.settings.reads_all_latest or session.settings.encoding is not UTF8 or session.user.needs_check:
+            return False
+        block = session.transactions.block
+        if block is None:
+            return True
+        is_running = block.is_explicit and block.txn is not None and not block.is_failed
+        return is_running and session.user.account.may_write and session.transactions.is_read_committed
+
+    def find(self) -> ReadRun | None:
+        """Looks at the next message, whose header has arrived."""
+        channel = self._session.channel
+        end = 1 + channel.length_at(0)
+        if not HEADER_BYTES < end <= CACHED_CHARACTERS:
+            return None
+        data = channel.peek(end + len(_DESCRIBE_AND_EXECUTE))
+        kind = data[:1]
+        if len(data) < end or kind not in (QUERY, BIND) or not self._is_open():
+            return None
+        fields = MessageReader(data[HEADER_BYTES:end])
+        self._length = end
+        try:
+            return self._find_query(fields) if kind == QUERY else self._find_prepared(fields, data[end:])
+        except StoreError:
+            return None
+
+    def _find_query(self, fields: MessageReader) -> ReadRun | None:
+        self._statement = None
+        self._describes = True
+        sql = fields.string()
+        fields.end()
+        return self._find(sql, [])
+
+    def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | None:
+        self._describes = following == _DESCRIBE_AND_EXECUTE
+        if not self._describes and not following.startswith(_EXECUTE):
+            return None
+        self._length += len(_DESCRIBE_AND_EXECUTE if self._describes else _EXECUTE)
+        bind = messages.Bind(fields)
+        statement = self._statement = self._session.statement(bind.statement)
+        command = statement.command
+        if command is None or command.kind != READ or len(command.sql) > CACHED_CHARACTERS:
+            return None
+        if bind.portal or bind.result_formats not in ([], [0]) or len(bind.cells) != len(statement.oids):
+            return None
+        if (params := _parameters(bind, statement)) is None or (read := self._find(command.sql, params)) is None:
+            return None
+        return None if statement.is_described and statement.columns != read.known.columns else read
+
+    def _find(self, sql: str, params: Row) -> ReadRun | None:
+        session = self._session
+        block = session.transactions.block
+        if block is None and not session.portals.is_empty:  # the end of the transaction may have to drop them
+            return None
+        now_us = session.user.tasks.env.clock_ms() * 1000 if block is None else block.now_us
+        session.user.check_memory_limit()
+        read = self._known.find(session.settings.plan_scope, session.user.account.id, sql, params, now_us)
+        if (
+            read is not None
+            and block is not None
+            and block.txn is not None
+            and not block.txn.may_read_beside(read.bound)
+        ):
+            return None
+        self._sql = sql
+        return read
+
+    async def answer(self, read: ReadRun) -> bool:
+        """Returns False if the read declines. Otherwise only ReadyForQuery is left to send."""
+        session = self._session
+        session.mark_active(self._sql)
+        await read.start(
+            session.gateway.host.now + 1 + min(MAX_WAIT_MS, session.settings.request_timeout_ms) // TICK_MS
+        )
+        if (rows := read.finish()) is None:
+            return False
+        channel = session.channel
+        channel.skip(self._length)
+        if self._statement is None:
+            session.statements.drop("")
+        else:
+            channel.send(messages.BIND_COMPLETE)
+        if self._describes:
+            channel.send(read.known.description)
+        channel.send(messages.text_rows(rows, UTF8))
+        channel.send(framed(b"C", f"SELECT {len(rows)}\0".encode()))
+        self._leave_traces(read)
+        self._statement = None
+        return True
+
+    def _leave_traces(self, read: ReadRun) -> None:
+        session = self._session
+        block = session.transactions.block
+        if block is None or block.txn is None:
+            session.timeouts.stop()
+            return
+        block.has_queried = True
+        block.txn.note_query(self._sql, read.bound)
+        if self._statement is not None:
+            portal = Portal(self._statement, [])
+            portal.rows = ResultSet("SELECT", Result(read.known.columns), is_counted=True)
+            with suppress(TooManyRequests):
+                session.portals.put("", portal, portal.size)
+
+
+def _parameters(bind: messages.Bind, statement: PreparedStatement) -> Row | None:
+    """Returns None if the type of a binary value would have to be looked up."""
+    formats = formats_for(bind.parameter_formats, len(bind.cells))
+    if BINARY not in formats:
+        return [None if cell is None else UTF8.decode(cell) for cell in bind.cells]
+    oids = oids_in(formats, statement.oids)
+    if 0 in oids or max(oids) >= FIRST_TYPE_ID:
+        return None
+    return DecodeParameters(ValueTypes(oids, UTF8, {}), bind.cells, 0).run()

@@ -1,0 +1,98 @@
+"""Plays an SQL server and its clients for the sessions of a simulated node."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+from nodes.messages import request_codec
+from nodes.pgwire.messages import MessageReader
+from tests.pgwire.raw import query
+from tests.sim.env.timeline import MS
+from tests.sim.lockstep import USER, LockstepCluster
+from txstore.protocol import relay
+from txstore.protocol.messages import RelayRequest
+
+ACCOUNT = relay.Account(USER, "app", "app", may_read=True, may_write=True, may_hold_locks=True)
+_pids = itertools.count(1)
+
+
+class SimServer:
+    """Has a link to one node. Its heartbeats come only with other items."""
+
+    def __init__(self, cluster: LockstepCluster, node: int = 1) -> None:
+        self.cluster = cluster
+        self.driver = cluster.drivers()[node - 1]
+        self.connection = object()
+        self.heartbeat = relay.Heartbeat(str(next(_pids)).encode())
+        self.sessions: dict[int, SimSession] = {}
+        self.send(self.heartbeat)
+
+    def connect(self, account: relay.Account = ACCOUNT, **settings: str) -> SimSession:
+        pid = next(_pids)
+        session = self.sessions[pid] = SimSession(self, pid)
+        settings.setdefault("default_transaction_isolation", "read committed")
+        self.send(self.heartbeat, relay.Open(pid, account, "txstore", settings, bytes(8)))
+        assert session.answers() == []
+        return session
+
+    def send(self, *items: Any) -> None:
+        batch = request_codec.decode(request_codec.encode(RelayRequest(0, list(items))))
+        self.driver.sessions.receive(self.connection, batch.items, self._on_batch)
+
+    def _on_batch(self, items: list[Any]) -> None:
+        for item in items:
+            if isinstance(item, relay.Output):
+                self.sessions[item.pid].outputs.append(item)
+                self.sessions[item.pid].received += item.data
+            elif isinstance(item, relay.Call):
+                answer = relay.Answer(item.number, item.question.account)
+                self.driver.env.call_soon(lambda answer=answer: self.send(answer))
+
+
+class SimSession:
+    def __init__(self, server: SimServer, pid: int) -> None:
+        self.server = server
+        self.pid = pid
+        self.outputs: list[relay.Output] = []
+        self.received = b""
+        self._read = 0
+
+    def send(self, *messages: bytes | str) -> None:
+        """A text is a Query. It also takes all output so far."""
+        data = b"".join([query(each) if isinstance(each, str) else each for each in messages])
+        self.outputs.clear()
+        self.server.send(relay.Input(self.pid, data, len(self.received)))
+
+    def cancel(self) -> None:
+        self.server.send(relay.Cancel(self.pid))
+
+    @property
+    def has_answered(self) -> bool:
+        return bool(self.outputs) and self.outputs[-1].phase in (relay.Phase.IDLE, relay.Phase.CLOSED)
+
+    def wait(self) -> None:
+        """The cluster runs on afterwards, so that the next statement does not meet this one's locks."""
+        self.server.cluster.run_until(lambda: self.has_answered, MS // 10)
+        self.server.cluster.run(MS // 10)
+
+    def answers(self) -> list[Any]:
+        """Waits for the answers. Returns their rows as lists, and their command tags and sqlstates as texts."""
+        self.wait()
+        found: list[Any] = []
+        stream = MessageReader(self.received[self._read :])
+        while self._read + stream.at < len(self.received):
+            kind = stream.take(1)
+            fields = MessageReader(stream.take(stream.integer() - 4))
+            if kind == b"D":
+                found.append([(cell := fields.cell()) and cell.decode() for _ in range(fields.count())])
+            elif kind == b"C":
+                found.append(fields.string())
+            elif kind == b"E":
+                found += [field[1:] for field in iter(fields.string, "") if field[0] == "C"]
+        self._read = len(self.received)
+        return found
+
+    def run(self, *messages: bytes | str) -> list[Any]:
+        self.send(*messages)
+        return self.answers()
