@@ -180,6 +180,13 @@ class Connection(asyncio.Protocol):
         self._output.append(len(payload).to_bytes(LENGTH_BYTES, "big"))
         self._output.append(payload)
 
+    def send_now(self, payload: bytes) -> None:
+        """Sends a message that is a whole batch, without waiting for another turn of the loop."""
+        if not self._is_closed:
+            self._output.append(len(payload).to_bytes(LENGTH_BYTES, "big"))
+            self._output.append(payload)
+            self.flush()
+
     def close(self) -> None:
         """Sends the queued messages and stops receiving. The owner gets `on_closed` as usual."""
         self.flush()

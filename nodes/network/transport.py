@@ -150,6 +150,14 @@ class Transport(ConnectionOwner):
         if connection is not None:
             connection.send(payload)
 
+    def send_now(self, peer: int, payload: bytes) -> None:
+        """Like `send`, for the one frame of a turn."""
+        if self._clients_to_flush:
+            self.flush()
+        connection = self._outgoing.get(peer)
+        if connection is not None:
+            connection.send_now(payload)
+
     def flush(self) -> None:
         """Writes the queued frames now, clients first, instead of at the end of this turn of the loop."""
         self._is_flush_due = False

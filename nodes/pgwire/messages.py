@@ -112,7 +112,7 @@ def row_description(columns: Sequence[Column] | None, formats: Sequence[int], en
     """Returns RowDescription, or NoData for a statement that returns no rows."""
     if columns is None:
         return NO_DATA
-    fields = [_field(column, format, encoding) for column, format in zip(columns, formats, strict=True)]
+    fields = [_field(column, formats[at], encoding) for at, column in enumerate(columns)]
     return framed(b"T", len(columns).to_bytes(2, "big") + b"".join(fields))
 
 

@@ -80,6 +80,9 @@ class ClientHandler:
         Messages that run statements get no such guard, because an attempt or session must not be left half changed. The
         gateway itself reports errors that a request, its SQL or its values cause before that point.
         """
+        if type(message) is messages.RelayRequest and connection.role != APPLICATION:
+            self._on_relay(connection, message)
+            return
         if not 0 <= message.user <= ids.MAX_USER:
             reason = f"a user is a number from 0 to {ids.MAX_USER}, not {message.user}; nothing happened"
             _send_error(connection, message.request_id, BadRequest(reason))
@@ -97,9 +100,6 @@ class ClientHandler:
             except Forbidden as refusal:
                 _send_error(connection, message.request_id, refusal)
                 return
-        if isinstance(message, messages.RelayRequest):
-            self._on_relay(connection, message)
-            return
         if isinstance(message, _TRANSACTIONAL):
             self._on_transactional(connection, message)
             return
@@ -123,8 +123,7 @@ class ClientHandler:
             sessions.receive(connection, message.items, partial(self._send_batch, connection))
 
     def _send_batch(self, connection: Connection, items: list[Any]) -> None:
-        _send(connection, messages.RelayResponse(items, self._unsent_nodes(connection)))
-        connection.flush()
+        connection.send_now(response_codec.encode(messages.RelayResponse(items, self._unsent_nodes(connection))))
 
     def _unsent_nodes(self, connection: Connection) -> NodeList | None:
         nodes = self._nodes()

@@ -263,7 +263,7 @@ class Node:
     def send(self, peer: int, items: list[tuple[int, Any]]) -> None:
         if self._transport.is_connected(peer):
             for payload in payloads(items):
-                self._transport.send(peer, payload)
+                self._transport.send_now(peer, payload)
 
     def flush(self) -> None:
         self._transport.flush()

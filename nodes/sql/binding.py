@@ -91,7 +91,7 @@ class ParameterEncoder:
             sqlstate = "42P02" if len(params) < len(self.encoders) else "08P01"
             raise BadRequest(f"{len(params)} parameters given, {len(self.encoders)} needed", sqlstate=sqlstate)
         encoders = self.readers if as_text else self.encoders
-        values = [encode(value) for encode, value in zip(encoders, params, strict=True)]
+        values = [encoders[at](value) for at, value in enumerate(params)]
         values.append(now)
         return values
 

@@ -28,12 +28,15 @@ class BudgetExceeded(Exception):
 
 
 class TimeBudget:
-    """Tracks a time budget, which is unlimited outside `limited_to`. `clock` returns monotonic seconds."""
+    """Tracks a time budget, which is unlimited outside `limited_to`. `clock` returns monotonic seconds.
 
-    __slots__ = ("_deadline", "clock")
+    The time begins at the first check, because most work ends before that, and reading the clock is a system call."""
+
+    __slots__ = ("_deadline", "_seconds", "clock")
 
     def __init__(self, clock: Callable[[], float] = time.perf_counter) -> None:
         self.clock = clock
+        self._seconds = 0.0
         self._deadline = 0.0
 
     def limited_to(self, milliseconds: float) -> TimeBudget:
@@ -49,27 +52,32 @@ class TimeBudget:
 
     def begin(self, milliseconds: float) -> None:
         """Starts the budget. 0 means unlimited."""
-        self._deadline = self.clock() + milliseconds / 1000 if milliseconds else 0.0
+        self._seconds = milliseconds / 1000
+        self._deadline = 0.0
 
     def end(self) -> None:
-        self._deadline = 0.0
+        self._seconds = 0.0
 
     @property
     def is_limited(self) -> bool:
-        return self._deadline != 0.0
+        return self._seconds != 0.0
 
     def is_exhausted(self) -> bool:
-        return self._deadline != 0.0 and self.clock() >= self._deadline
+        if self._seconds == 0.0:
+            return False
+        now = self.clock()
+        self._deadline = self._deadline or now + self._seconds
+        return now >= self._deadline
 
     def check(self, values: tuple[Any, ...], max_bytes: int = MAX_ARGUMENT_BYTES) -> None:
         """Raises BudgetExceeded if the budget is spent or the arguments of the next call (`values`) are too long."""
-        if self._deadline == 0.0:
+        if self._seconds == 0.0:
             return
         size = 0
         for value in values:
             if value.__class__ is str or value.__class__ is bytes:
                 size += len(value)
-        if size > max_bytes or self.clock() >= self._deadline:
+        if size > max_bytes or self.is_exhausted():
             raise BudgetExceeded
 
 

@@ -49,6 +49,11 @@ class FrameDecoder:
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Yields the bodies that `data` completes, and raises FrameError for a length over the limit. Exhaust the
         iterator before the next call, or drop the stream."""
+        if not self._buffer and int.from_bytes(data[:LENGTH_BYTES], "big") == len(data) - LENGTH_BYTES <= self.limit:
+            return iter((data[LENGTH_BYTES:],))  # most pieces are one frame
+        return self._split(data)
+
+    def _split(self, data: bytes) -> Iterator[bytes]:
         if self._buffer:
             self._buffer += data
             if len(self._buffer) < self._needed:
@@ -62,7 +67,8 @@ class FrameDecoder:
                 break
             yield data[start + LENGTH_BYTES : start + needed]
             start, needed = start + needed, LENGTH_BYTES
-        self._buffer += memoryview(data)[start:]
+        if start < size:
+            self._buffer += memoryview(data)[start:]
         self._needed = needed
 
     def _checked(self, length: int) -> int:

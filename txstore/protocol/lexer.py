@@ -28,10 +28,10 @@ _TOKEN = re.compile(
     re.S | re.X,
 )
 # No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
-# The first one only saves steps in the lists of columns that an ORM writes.
+# The first two only save steps, in lists of columns and in runs of plain words.
 _PIECE_AND_LITERAL = re.compile(
-    rf"""(?P<piece>(?:{_QUOTED_NAME}"\.{_QUOTED_NAME}",\ |[^\w$"'./-]++|{_QUOTED_NAME}"|{_DOLLAR_STRING}
-    |(?![eE]')(?:[^\W0-9]|\$)[\w$]*+\ *+|\.(?![0-9])
+    rf"""(?P<piece>(?:{_QUOTED_NAME}"\.{_QUOTED_NAME}",\ |[A-Za-z_\ ,=*()]*[\ ,=*()]|[^\w$"'./-]++|{_QUOTED_NAME}"
+    |{_DOLLAR_STRING}|(?![eE]')(?:[^\W0-9]|\$)[\w$]*+|\.(?![0-9])
     |{_LINE_COMMENT}|/\*(?:(?!/\*).)*?\*/|/(?!\*)|(?<=[\w)"])-|-(?![0-9]))*)
     (?:(?P<literal>(?:(?:{_STRING}')+|{_ESCAPED_STRING}')(?!')|-?{_NUMBER})|(?P<rest>.*))""",
     re.S | re.X,

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from txstore.errors import ErrorInfo
+from txstore.protocol.requests import Request
 
 WINDOW_BYTES = 256 << 10
 ACKNOWLEDGE_BYTES = WINDOW_BYTES // 4
@@ -172,7 +173,15 @@ class FindSessions(Item):
     terminates: bool
 
 
-Question = CheckAccount | EditRoles | SignalBackend | FindSessions
+class ReadCatalogs(Item):
+    """Its value is the Reply of the first node that answers. Each node has its own object ids, and tools take these
+    from one connection to another."""
+
+    user: int
+    request: Request
+
+
+Question = ReadCatalogs | CheckAccount | EditRoles | SignalBackend | FindSessions
 
 
 class Call(Item):
@@ -182,5 +191,11 @@ class Call(Item):
     question: Question
 
 
+class Withdraw(Item):
+    """Cancels a call."""
+
+    number: int
+
+
 ToNode = Heartbeat | Detach | Open | Input | Cancel | Terminate | Disconnect | ListSessions | Answer
-FromNode = NodeState | Detach | Opened | Output | SessionList | Call
+FromNode = NodeState | Detach | Opened | Output | SessionList | Call | Withdraw

@@ -30,7 +30,7 @@ from nodes.sql.literals import SplitText, as_parameter
 from nodes.sql.plan import BoundStatement, GatherStatement, InlineSelect
 from nodes.sql.prepare import key_of, prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
-from nodes.sql.values.text_format import format_rows
+from nodes.sql.values.text_format import writers_for, written_rows
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
@@ -47,7 +47,7 @@ class KnownRead:
     def __init__(self, binder: Binder, sample: SplitText, needs_grants: bool) -> None:
         plan = binder.plan
         self.columns = list(plan.columns)
-        self.types = [column.type for column in plan.columns]
+        self.writers = writers_for([column.type for column in plan.columns], plan.times.zone)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
         self.declined = 0  # counts the runs in a row
         self._binder = binder
@@ -209,12 +209,12 @@ class ReadRun:
 
     def _rows(self) -> list[list[Value]] | None:
         if self._selected is not None:
-            return format_rows(self._selected, self.known.types, self.bound.zone)
+            return written_rows(self._selected, self.known.writers)
         by_shard = self._by_shard
         if by_shard is None or sum([len(encoded) for encoded in by_shard.values()]) > MAX_MERGED_BYTES:
             return None
         if len(by_shard) == 1:
-            return format_rows(decode_rows(by_shard.popitem()[1])[0].rows, self.known.types, self.bound.zone)
+            return written_rows(decode_rows(by_shard.popitem()[1])[0].rows, self.known.writers)
         self.bound.as_text = True
         with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
             return results_of([self.bound], {shard: decode_rows(each) for shard, each in by_shard.items()})[0].rows

@@ -30,7 +30,9 @@ TIMEOUT_TICKS = 60_000 // TICK_MS
 class Spool:
     def __init__(self, host: GatewayHost, rpc: RpcClient, statements: StatementProcessor) -> None:
         self._host, self._rpc, self._statements = host, rpc, statements
-        self.unwanted: list[bytes] = []  # cursors whose results the next tick deletes; any thread may add one
+        self.unwanted: list[
+            tuple[int, bytes]
+        ] = []  # users with cursors that they no longer need; any thread may add one
         self._expires_at: dict[str, int] = {}  # by directory
         self._results: dict[str, tuple[int, int]] = {}  # the user and the number of the last page, by directory
         self._serving: set[tuple[int, int]] = set()  # the nodes and ids of requests
@@ -84,7 +86,8 @@ class Spool:
     def tick(self) -> None:
         now = self._host.now
         while self.unwanted:
-            self.delete(read_spool_cursor(self.unwanted.pop()).directory)
+            user, cursor = self.unwanted.pop()
+            Task(self.fetch(PageRequest(0, cursor), user, now + TIMEOUT_TICKS), lambda result: None)
         if expired := [name for name, tick in self._expires_at.items() if tick <= now]:
             for name in expired:
                 del self._expires_at[name]

@@ -113,6 +113,13 @@ _WRITERS: dict[str, Converter] = {
 
 def format_rows(rows: list[list[Value]], column_types: list[str], zone: str) -> list[list[Value]]:
     """Returns a copy of the engine's rows, in which each value is a text or None."""
+    return written_rows(rows, writers_for(column_types, zone))
+
+
+def writers_for(column_types: list[str], zone: str) -> list[Converter]:
     by_type = _WRITERS | {schema.TIMESTAMPTZ: partial(datetimes.local_text, zone=zone)} if zone else _WRITERS
-    writers = [by_type.get(type, str) for type in column_types]
-    return [[None if each is None else write(each) for write, each in zip(writers, row, strict=True)] for row in rows]
+    return [by_type.get(type, str) for type in column_types]
+
+
+def written_rows(rows: list[list[Value]], writers: list[Converter]) -> list[list[Value]]:
+    return [[None if value is None else writers[at](value) for at, value in enumerate(row)] for row in rows]

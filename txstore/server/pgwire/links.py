@@ -16,6 +16,7 @@ from typing import Any
 
 from nodes.pgwire.errors import FatalError
 from txstore.client import arguments
+from txstore.client.aio import AsyncCluster
 from txstore.client.discovery import NodeDirectory
 from txstore.client.environment import Address
 from txstore.client.pool import FORKED
@@ -29,13 +30,14 @@ from txstore.protocol.messages import NodeList, RelayRequest, RelayResponse
 from txstore.protocol.relay import HEARTBEAT_S, NodeState, Output, SessionState
 from txstore.server.pgwire.relay import Relay
 
-SESSIONS_AT_ONCE = 16
+SESSIONS_AT_ONCE = 4  # measured with eight clients: the shop has a fifth more throughput than in one node
 MAX_NODES_WITH_PREFERENCE = 3  # in a larger cluster, the oracle's leader is the busiest node even without sessions
 SUSPECT_BEATS = 3  # a node that is silent for this long gets no new sessions
 GIVE_UP_BEATS = 10  # its sessions end if it has not served for this long, while another node has
 MAX_SILENT_BEATS = 120  # they end in any case
 CONNECT_S = 3.0
 LIST_S = 1.0
+MAX_CATALOG_READS = 512  # at once; each user has fewer
 
 _codec: Codec[RelayResponse] = Codec(RelayResponse)
 
@@ -87,7 +89,7 @@ class Link:
         self._silent_beats = 0
         self._failed_beats = 0
         self._listing: asyncio.Future[dict[int, SessionState]] | None = None
-        self._tasks: set[asyncio.Task[None]] = set()  # the loop does not keep them alive
+        self._calls: dict[int, asyncio.Task[None]] = {}
         self._dialling: asyncio.Task[None] | None = None
 
     @property
@@ -134,21 +136,24 @@ class Link:
                 self._listing.set_result(states)
                 self._listing = None
             case relay.Call():
-                self._tasks.add(task := asyncio.create_task(self._answer(item, self._id)))
-                task.add_done_callback(self._tasks.discard)
+                self._calls[item.number] = asyncio.create_task(self._answer(item))
+            case relay.Withdraw(number) if number in self._calls:
+                self._calls.pop(number).cancel()
             case relay.Detach():
                 self.connection.transport.abort()
                 self._use(self._successor)
 
-    async def _answer(self, call: relay.Call, link_id: bytes) -> None:
+    async def _answer(self, call: relay.Call) -> None:
         try:
             answer = relay.Answer(call.number, await self._links.answer(call.question))
         except Exception as error:
             answer = relay.Answer(
                 call.number, error=(error if isinstance(error, StoreError) else internal_error(error)).info
             )
-        if link_id == self._id:
-            self.send(answer)
+        del self._calls[call.number]
+        self._flush()  # it may fill a frame by itself
+        self.send(answer)
+        self._flush()
 
     def list_sessions(self) -> asyncio.Future[dict[int, SessionState]]:
         if self._listing is None:
@@ -230,6 +235,8 @@ class Link:
         self.state = NodeState()
         for session in list(self.relays.values()):
             session.on_link_lost(f"its node n{self.node.node} {reason}", has_all_items)
+        while self._calls:
+            self._calls.popitem()[1].cancel()
         self._items = []
         self._listing = None
         self._failed_beats = 0
@@ -241,6 +248,7 @@ class Links:
     def __init__(self, answer: Callable[[relay.Question], Awaitable[Any]]) -> None:
         self.answer = answer
         self.credential: Credential
+        self.client: AsyncCluster
         self._links: dict[Address, Link] = {}
         self._directory = NodeDirectory([], discovers=True)
         self._local: list[Address] = []
@@ -255,6 +263,7 @@ class Links:
                 self.credential = load_credential(options["secret"])
             self._directory = NodeDirectory(_addresses(options["addresses"]), discovers=True)
             self._local = _addresses(options["local_node"])
+            self.client = AsyncCluster.connect(**options, max_connections=MAX_CATALOG_READS)
             self._options = options
 
     def on_nodes(self, link: Link, nodes: NodeList) -> None:

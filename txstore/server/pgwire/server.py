@@ -153,6 +153,8 @@ class PgwireServer:
 
     async def _answer(self, question: relay.Question) -> object:
         match question:
+            case relay.ReadCatalogs(user, request):
+                return await self._links.client.on_behalf_of(user).submit(request, in_order=True)
             case relay.CheckAccount(account):
                 return await users.recheck(account)
             case relay.EditRoles(account):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from nodes.gateway.base.tasks import Future
@@ -50,7 +51,13 @@ class Link:
         self._call_count += 1
         self._calls[self._call_count] = answer
         self.send(relay.Call(self._call_count, question))
+        self.flush()  # it may be long
+        answer.cancellers.append(partial(self._withdraw, self._call_count))
         return answer
+
+    def _withdraw(self, number: int) -> None:
+        del self._calls[number]
+        self.send(relay.Withdraw(number))
 
     def on_answer(self, answer: relay.Answer) -> None:
         if (waiting := self._calls.pop(answer.call, None)) is not None:

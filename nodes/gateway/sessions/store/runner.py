@@ -374,7 +374,7 @@ class StatementRunner:
         if not result.next:
             return result_sets.rows_of(command, result)
         next_page = partial(self._read_spool, is_committed)
-        weakref.finalize(next_page, self._gateway.spool.unwanted.append, result.next)
+        weakref.finalize(next_page, self._gateway.spool.unwanted.append, (self._user.account.id, result.next))
         return result_sets.rows_of(command, result, next_page)
 
     async def _read_spool(self, is_committed: bool, after: bytes) -> Result:
@@ -414,10 +414,12 @@ class StatementRunner:
         if block is not None and block.is_read_only and not self._transactions.is_read_committed:
             await self.snapshot()
         if block is None or not block.snapshot or not object_ids.are_used(statement, columns):
-            return (await self._transactions.submit(self._read_request([statement]), [command])).results
+            return (
+                await self._transactions.submit(self._read_request([statement]), [command], reads_catalogs=True)
+            ).results
         before = [] if block.object_ids else [object_ids.checksum(statement)]
         request = self._read_request([*before, statement, object_ids.checksum(statement)])
-        results = (await self._transactions.submit(request, [command])).results
+        results = (await self._transactions.submit(request, [command], reads_catalogs=True)).results
         block.object_ids = block.object_ids or results[0].rows[0][0]
         if results[-1].rows[0][0] != block.object_ids:
             raise object_ids.changed()

@@ -34,6 +34,7 @@ from txstore.protocol.classifier import READ, WRITE
 from txstore.protocol.effects import Effect
 from txstore.protocol.frames import MAX_CLIENT_BYTES
 from txstore.protocol.messages import COMMIT, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
+from txstore.protocol.relay import ReadCatalogs
 from txstore.protocol.requests import (
     Isolation,
     Reply,
@@ -127,7 +128,7 @@ class Transactions(RequestOwner):
 
     # -- one-shot requests
 
-    async def submit(self, request: Request, commands: Sequence[SqlCommand]) -> Reply:
+    async def submit(self, request: Request, commands: Sequence[SqlCommand], reads_catalogs: bool = False) -> Reply:
         _check_size(request.statements)
         request.held_locks = self.locks.claims
         self.interrupts.begin_request()
@@ -139,6 +140,9 @@ class Transactions(RequestOwner):
             if needs_permit:
                 self.interrupts.check_request()
                 self.user.check_memory_limit()  # the results of those before it may have used up the memory
+            if reads_catalogs:
+                answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
+                return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
             return await self.requester.submit(request, self)
         except StoreError as error:
             raise commands[max(0, min(error.info.statement, len(commands) - 1))].locate_error(error) from None
