@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import pairwise
 from sys import getsizeof
 from typing import Any
 
 import msgspec
 
+from nodes.grammar import Syntax, by_keywords, syntax_of
 from nodes.pgwire.errors import sql_error
-from txstore.errors import NotSupported, StoreError, TooLarge
-from txstore.protocol.classifier import DDL, READ, UTILITY, classify, creates_temporary, locks_rows
+from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.classifier import DDL, READ, UTILITY
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
 
 MAX_CHARACTERS, MAX_PARAMETERS = 1_000_000, 32_000
@@ -42,7 +42,6 @@ _CATALOG_NAMES = frozenset((
     "col_description", "shobj_description",
 ))  # fmt: skip
 _SESSION_VIEWS = frozenset(("pg_cursors", '"pg_cursors"', "pg_prepared_statements", '"pg_prepared_statements"'))
-_CONCURRENT = frozenset((kind, "concurrently") for kind in ("index", "table"))
 
 
 class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -115,23 +114,21 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
             error.info.detail = {**error.info.detail, "position": self.start + position}
         return error
 
-    def part(self, start: int, end: int) -> SqlCommand:
-        """Returns the query that lies between these tokens."""
-        if start >= end:
-            raise sql_error("42601", "syntax error: the query is missing")
-        return _command(self.sql, self.tokens[start:end], self.start)
-
 
 _cached_casts = lru_cache(maxsize=CACHED_TEXTS // 4)(SqlCommand._add_casts)
 
 
-def split(text: str) -> tuple[SqlCommand, ...]:
-    """Leaves out empty statements. Raises BadRequest or TooLarge."""
+class NeedsParser(Exception):
+    """The keywords of a statement do not say what it is."""
+
+
+def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
+    """Leaves out empty statements. Raises BadRequest or TooLarge, and NeedsParser unless it `may_parse`."""
     is_long = len(text) > MAX_CHARACTERS
     parts = split_statements(text, MAX_CHARACTERS if is_long else 0)
     if len(parts) > MAX_COMMANDS:
         raise TooLarge(f"a query has at most {MAX_COMMANDS} statements: send them in several")
-    found = tuple([_long_command(text, part) if is_long else _command(text, part, 0) for part in parts])
+    found = tuple([_long_command(text, part) if is_long else _command(text, part, 0, may_parse) for part in parts])
     if sum([len(each.tokens) + len(each.placeholders) for each in found]) > MAX_QUERY_TOKENS:
         raise TooLarge(
             f"the utility statements of a query have at most {MAX_QUERY_TOKENS} tokens: send them in several"
@@ -170,10 +167,12 @@ _by_text: dict[str, tuple[SqlCommand, ...]] = {}
 _by_shape: dict[tuple[str, ...], tuple[SqlCommand, int]] = {}  # with the number of characters after the statement
 
 
-def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
+def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = True) -> SqlCommand:
     start, keywords = tokens[0].start, [token.text for token in tokens]
-    sql, (kind, tag) = text[start : tokens[-1].end], classify(keywords)
-    kind = READ if kind == UTILITY and keywords[0] == "(" else kind  # the store reports the syntax error
+    sql = text[start : tokens[-1].end]
+    syntax = by_keywords(keywords) or _parsed(sql, keywords, offset + start, may_parse)
+    kind = syntax.kind
+    tag = syntax.tag
     calls_session = (
         keywords[0] == "select" and len(keywords) < SHORT_TOKENS and not _SESSION_FUNCTIONS.isdisjoint(keywords[1:4])
     )
@@ -196,17 +195,25 @@ def _command(text: str, tokens: Sequence[Token], offset: int) -> SqlCommand:
         returns_rows=tag in ("SELECT", "CALL") or "returning" in words,
         has_lasting_call=is_local and any(word.strip('"') in _LASTING_FUNCTIONS for word in words),
         count=max([int(placeholder.text[1:]) for placeholder in placeholders], default=0),
+        is_concurrent=syntax.is_concurrent,
+        locks_rows=syntax.locks_rows,
+        creates_temporary=syntax.creates_temporary,
         may_read_tables="from" in words or "table" in words,
         reads_session_views=(kind, keywords[0]) == (READ, "select") and not _SESSION_VIEWS.isdisjoint(words),
     )
     if found.count > MAX_PARAMETERS:
         raise sql_error("42P02", f"there is no parameter ${found.count}")
-    if kind == DDL:
-        found = found.replace(creates_temporary=creates_temporary(keywords))
-        found = found.replace(is_concurrent=not _CONCURRENT.isdisjoint(pairwise(keywords[:4])))
-    elif (kind, tag) == (READ, "SELECT") and locks_rows(keywords):
-        found = found.replace(locks_rows=True)
     return found
+
+
+def _parsed(sql: str, keywords: list[str], start: int, may_parse: bool) -> Syntax:
+    if not may_parse:
+        raise NeedsParser
+    try:
+        return syntax_of(sql, keywords)
+    except BadRequest as error:
+        error.info.detail["position"] += start
+        raise
 
 
 def _names_catalog(token: str) -> bool:

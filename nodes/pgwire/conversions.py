@@ -26,10 +26,6 @@ class SplitQuery(msgspec.Struct, array_like=True, tag="split query"):
 
     text: str
 
-    @property
-    def size(self) -> int:
-        return len(self.text) + 20 * self.text.count(";")
-
     def run(self, evaluator: object = None) -> tuple[SqlCommand, ...]:
         return commands.split(self.text)
 

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 
 from nodes.pgwire.commands import PARAMETER, STRING, SqlCommand, string_value
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.classifier import DDL, UTILITY
 from txstore.protocol.database_commands import SETTING_ALIASES, setting_text
 from txstore.protocol.lexer import is_number, name
 
@@ -76,13 +75,6 @@ class TokenStream:
         name = self.name()
         self.end()
         return name
-
-    def query(self) -> SqlCommand:
-        """Returns the rest, which must be a statement for the store, and no schema change."""
-        query = self.command.part(self.at, len(self.command.tokens))
-        if query.kind in (UTILITY, DDL):
-            raise self.syntax_error()
-        return query
 
     def value(self) -> str | None:
         """Returns the text of a string, a number, a name or a parameter, or None for NULL."""

@@ -67,7 +67,7 @@ MAX_EVENT_BYTES = 2 * MAX_ROW_BYTES  # of one statement
 MAX_CACHED_CHARACTERS = 100_000  # of a plan
 _SWITCHES = ("indexonlyscan", "bitmapscan", "mergejoin", "memoize", "incremental_sort")
 _COMPUTES_NAME = re.compile(
-    r"\b(?:nextval|setval|currval|set_config)\s*\(\s*+(?!'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
+    r"\b(?:nextval|setval|currval|set_config)\b(?!\s*\(\s*'(?!search_path')[^']*'\s*(?:[,)]|::regclass))", re.I
 )
 _REPLAYABLE_SETTING = re.compile(r"\w+_timeout|client_min_messages|search_path")
 _FIELD = re.compile(r'("(?:[^"]|"")*+"|[^,]*+),')

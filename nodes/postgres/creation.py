@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from nodes.grammar import syntax_of
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter_sql
 from nodes.postgres.database import EmbeddedDatabase
@@ -21,7 +22,7 @@ from nodes.sql.schema import DELETE_ROWS, DROP, TableDef, quote
 from nodes.sql.text import StatementText, identifiers_in
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import temporary
-from txstore.protocol.classifier import WRITE, classify, into_at, outer_tokens
+from txstore.protocol.classifier import DDL, WRITE, outer_tokens
 from txstore.protocol.lexer import Token, name, tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, StatementContext
 
@@ -71,8 +72,8 @@ def read_creation(stmt: StatementText) -> Creation:
     while tokens[-1].text == ";":
         tokens.pop()
     words = [each.text for each in tokens]
-    if at := into_at(words):
-        return read_creation(_as_create_table(stmt, tokens[at:]))
+    if stmt.kind == DDL and words[0] in ("select", "with", "("):  # the grammar has found that it is SELECT INTO
+        return read_creation(_as_create_table(stmt, tokens[_into_at(words) :]))
     parts = _match(_CREATE, tokens) or _match(_REFRESH, tokens)
     if not parts or (parts.get("temp") and parts["kind"][0].text not in ("table", "view", "recursive", "sequence")):
         return Creation(stmt)
@@ -94,6 +95,13 @@ def read_creation(stmt: StatementText) -> Creation:
         found = found._replace(query=query, fills=len(words) - end != 3)
         edits.append((Token("", tokens[end - 1].end, tokens[-1].end), " WITH NO DATA"))
     return found._replace(edits=tuple(edits))
+
+
+def _into_at(words: list[str]) -> int:
+    for at in outer_tokens(words):
+        if words[at] == "into" and words[at - 1] not in ("as", "."):
+            return at
+    raise NotSupported("SELECT INTO within parentheses: use CREATE TABLE AS")
 
 
 def _match(pattern: re.Pattern[str], tokens: list[Token]) -> dict[str, list[Token]]:
@@ -238,7 +246,7 @@ def _insert(table: str, query: str) -> str:
     tokens = tokenize(query)
     words = [each.text for each in tokens]
     starts = [tokens[at].start for at in outer_tokens(words) if words[at] in ("select", "table", "values")]
-    at = starts[0] if starts and classify(words)[0] == WRITE else 0
+    at = starts[0] if starts and syntax_of(query, words).kind == WRITE else 0
     return f"{query[:at]} INSERT INTO {table} {query[at:]}"
 
 

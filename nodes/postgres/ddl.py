@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import msgspec
 
 from nodes.core.engine import Evaluator
+from nodes.grammar import syntax_of
 from nodes.postgres import broken, grants, loader, public_schema
 from nodes.postgres.analysis import client_error_positions, refuse_physical_conversion
 from nodes.postgres.collations import check_locale
@@ -80,13 +81,12 @@ from nodes.sql.sequences import definition_of
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
 from txstore.protocol import database_commands
 from txstore.protocol.classifier import is_truncate, is_type_command
-from txstore.protocol.lexer import tokenize, words_of
+from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import TimeSettings
 
 # With these keywords, ALTER can change the limits of a sequence.
 _CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
 _DEFINES_CODE = frozenset((*ROUTINES, "routine"))
-_CURRENT_PATH = re.compile(r' "?search_path"? from current\b', re.I)
 _NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
 _MEMBERS = "SELECT string_agg((pg_identify_object(class, id, 0)).identity, ' ') FROM txstore_members"
 _FILES = "SELECT oid, relfilenode FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S')"
@@ -339,7 +339,7 @@ def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettin
         _refuse_disabled_keys(database.entries, stmt.sql)
         grants.prepare(database, stmt.sql)
         enter(database, times)
-        if _CURRENT_PATH.search(words_of(stmt.sql)):
+        if syntax_of(sql).keeps_search_path:
             _use_written_path(database)
         if creation.is_concurrent:
             check_concurrent_refresh(database, creation)

@@ -8,6 +8,7 @@ from itertools import pairwise
 import msgspec
 from msgspec.structs import replace
 
+from nodes.grammar import syntax_of
 from nodes.postgres.connection import quote_literal
 from nodes.postgres.context import enter, leave
 from nodes.postgres.database import EmbeddedDatabase
@@ -20,7 +21,6 @@ from nodes.sql.prepare import RESERVED_PREFIX
 from nodes.sql.privileges import PUBLIC_DROPPED, with_owner
 from nodes.sql.schema import SCHEMA, TableDef, quote
 from txstore.errors import BadRequest, NotSupported
-from txstore.protocol.classifier import changes_owner, changes_privileges
 from txstore.protocol.lexer import name, tokenize
 from txstore.protocol.roles import ADMIN, Privileges
 
@@ -34,7 +34,7 @@ _BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
 def _lexemes(sql: str) -> list[str]:
     """Returns [] unless the statement changes only owners or privileges."""
     found = [token.text for token in tokenize(sql) if token.text != ";"]
-    return found if changes_privileges(found) else []
+    return found if syntax_of(sql, found).changes_privileges else []
 
 
 def _target(lexemes: list[str]) -> list[str]:
@@ -70,7 +70,7 @@ def prepare(database: EmbeddedDatabase, sql: str) -> None:
     roles = lexemes[next((at for at, each in enumerate(lexemes) if each in _BEFORE_ROLES), 0) :]
     if {"session_user", "txstore", "txstore_superuser"} & set(map(name, roles)):
         raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
-    if (lexemes[0] == "reassign" or changes_owner(lexemes)) and database.is_admin:
+    if (lexemes[0] == "reassign" or syntax_of(sql, lexemes).changes_owner) and database.is_admin:
         database.connection.run(f"CALL pg_catalog.txstore_let_own({quote_literal(name(lexemes[-1]))}, {ADMIN})")
     if ("on", "all") in pairwise(lexemes):
         _own_internal_objects(database)

@@ -25,7 +25,7 @@ from nodes.sql.text import identifiers_in
 from nodes.sql.tree import parse_datum
 from txstore.errors import NotSupported
 from txstore.protocol.database_commands import resolve_search_path
-from txstore.protocol.lexer import split_statements
+from txstore.protocol.lexer import split_statements, words_of
 from txstore.protocol.requests import StatementContext
 
 _STATEMENT = "TX003"  # see setup/41-replay.sql
@@ -249,7 +249,7 @@ class ReplayRecorder(Recorder):
             written |= each.written
             is_shared = not each.written or any(map(self._database.entry_of, each.written | each.named))
             draws = "nextval" in calls[each] and (is_shared or has_lost_draws)
-            draws |= each.is_ddl and _NUMBERS_ROWS.search(each.sql) is not None
+            draws |= each.is_ddl and _NUMBERS_ROWS.search(words_of(each.sql)) is not None
             is_read = any(read.get(id, 0) > each.time for id in (read if each.is_ddl else written))
             words = identifiers_in(each.sql) if each.is_ddl else set()  # no plan shows how ALTER fills a column
             is_random = any(map(_UNREPEATABLE.search, calls[each] | words if "alter" in words else calls[each]))

@@ -11,9 +11,10 @@ import sys
 from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
+from nodes.grammar import Syntax, by_keywords, syntax_of
 from nodes.sql.values.types import check_text
 from txstore.errors import BadRequest, NotSupported, TooLarge
-from txstore.protocol.classifier import DDL, changes_privileges, command_name, into_at, is_supported_ddl
+from txstore.protocol.classifier import DDL, command_name
 from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
 from txstore.protocol.requests import Params
 
@@ -79,7 +80,7 @@ def read(sql: str, style: int) -> StatementText:
     tokens = tokens[skipped:]
     if [token.text for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
         edits.append((tokens.pop(1), ""))
-    kind, name_list, names = _kind(tokens, bool(skipped)), None, None
+    kind, name_list, names = _kind(_syntax(sql, tokens, style), tokens, bool(skipped)), None, None
     if kind == CONSTRAINTS:
         return StatementText(sql[: tokens[-1].end], kind, name_list=_constraint_names(tokens[2:-1]))
     if kind == DDL:
@@ -195,8 +196,8 @@ def _one_statement(tokens: list[Token]) -> list[Token]:
     if not tokens:
         raise BadRequest("the statement is empty", sqlstate="42601")
     if statement_ends(tokens):
-        if tokens[0].text == "create":
-            _kind(tokens, False)  # this names a rule, whose body may have several statements
+        if (command := command_name([token.text for token in tokens[:8]])).endswith(" RULE"):
+            raise _not_supported(command)  # its body may have several statements
         raise NotSupported("several statements in one text: send them as a list")
     return tokens
 
@@ -212,21 +213,37 @@ def _explain_length(tokens: list[Token]) -> int:
     return min(at, len(tokens) - 1)
 
 
-def _kind(tokens: list[Token], is_explained: bool) -> str:
+def _syntax(sql: str, tokens: list[Token], style: int) -> Syntax:
+    words = [token.text for token in tokens]
+    if (known := by_keywords(words)) is not None:
+        return known
+    edits = [(Token("", 0, tokens[0].start), " " * tokens[0].start)]
+    if not command_name(words):
+        _number_parameters(sql, tokens, style, edits)
+    numbered = StatementText(sql, QUERY).edited(edits)
+    try:
+        return syntax_of(numbered.sql, words)
+    except BadRequest as error:
+        error.info.detail["position"] = numbered.position(error.info.detail["position"])
+        raise
+
+
+def _not_supported(command: str) -> NotSupported:
+    return NotSupported(f"{command} as a statement; docs/reference/sql.md lists the supported ones")
+
+
+def _kind(syntax: Syntax, tokens: list[Token], is_explained: bool) -> str:
     head = [token.text for token in tokens[:8]]
-    if (is_supported_ddl(head) or into_at([token.text for token in tokens])) and not is_explained:
-        return DDL
-    if changes_privileges([token.text for token in tokens]) and not is_explained:
+    if syntax.is_supported_ddl and not is_explained:
         return DDL
     if head[:2] == ["set", "constraints"] and tokens[-1].text in ("deferred", "immediate") and not is_explained:
         return CONSTRAINTS
     if head[0] == "lock" and not is_explained:
         return LOCK_TABLE
-    if head[0] in ("do", "call") and not is_explained:
+    if syntax.is_malformed or (head[0] in ("do", "call") and not is_explained):
         return QUERY
     if command := command_name(head):
-        message = f"{'EXPLAIN ' * is_explained}{command} as a statement; docs/reference/sql.md lists the supported ones"
-        raise NotSupported(message)
+        raise _not_supported("EXPLAIN " * is_explained + command)
     return QUERY
 
 

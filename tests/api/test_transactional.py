@@ -262,7 +262,7 @@ def test_coroutines_and_generators_are_refused() -> None:
 
 def test_a_decorator_above_that_of_a_task_is_refused() -> None:
     with pytest.raises(TypeError, match="below"):
-        transactional(Celery(set_as_current=False).task(lambda: None))
+        transactional(Celery(set_as_current=False).task(lambda: None, shared=False))
 
 
 class View(APIView):

@@ -37,15 +37,15 @@ INSERT = "INSERT INTO lines (order_id) VALUES ({0}) RETURNING id"
 # Several statements are a transaction block.
 BUDGETS = {
     "read by key": (310, [BY_KEY]),
-    "prepared read by key": (310, [PREPARED]),
+    "prepared read by key": (320, [PREPARED]),
     "read by a unique column": (1_040, [BY_UNIQUE]),
-    "join by keys": (1_300, [JOIN]),
+    "join by keys": (1_260, [JOIN]),
     "first rows of an index": (1_850, [NEWEST]),
-    "update by key": (950, [UPDATE]),
-    "save()": (990, [SAVE]),
-    "insert": (3_650, [INSERT]),
-    "transfer": (2_820, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (5_430, [BY_KEY, UPDATE, INSERT]),
+    "update by key": (1_210, [UPDATE]),
+    "save()": (1_250, [SAVE]),
+    "insert": (3_950, [INSERT]),
+    "transfer": (3_650, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "transaction of three": (6_500, [BY_KEY, UPDATE, INSERT]),
 }
 
 

@@ -73,14 +73,14 @@ def test_a_commit_that_waits_for_a_parent_holds_up_no_snapshot(family: Family) -
 def test_a_commit_needs_no_worker_while_it_is_prepared(family: Family, monkeypatch: pytest.MonkeyPatch) -> None:
     family.query("INSERT INTO parents SELECT generate_series(1000, 1599)")
     family.writer.rows("INSERT INTO children SELECT generate_series(1000, 1599)")
-    in_worker, prepared = StatementProcessor._in_worker, list[bytes]()
+    in_worker, prepared = StatementProcessor.in_worker, list[bytes]()
 
     def watched(*arguments: Any) -> Any:
         machines = [group.machine for each in family.simulation.cluster.drivers() for group in each.groups.values()]
         prepared.extend(txn for each in machines if isinstance(each, Shard) for txn in each.state.prepared)
         return in_worker(*arguments)
 
-    monkeypatch.setattr(StatementProcessor, "_in_worker", watched)
+    monkeypatch.setattr(StatementProcessor, "in_worker", watched)
     family.writer.commit()
     assert family.writer.id not in map(ids.to_text, prepared)
 

@@ -87,7 +87,7 @@ def test_an_index_whose_client_has_gone_is_given_up_at_once(simulation: Simulati
     driver = simulation.cluster.drivers()[0]
     simulation.submit([("index", ["", "stock_kind"])], driver.node, timeout_ms=60_000)
     until(simulation, lambda: staged(driver) and len(driver.gateway.attempts.sessions) == 2)
-    driver.gateway._abandon(*driver.gateway.requests)
+    driver.gateway.abandon(*driver.gateway.requests)
     driver.wake()
     simulation.cluster.run(SECOND)
     ids_issued = driver.gateway.attempts._counter

@@ -150,16 +150,14 @@ class NotificationHub:
     def __init__(self, system: Requester) -> None:
         self.system = system
         self._by_user: dict[UserState, _UserSubscribers] = {}
-        self._has_table = False
         self._feed_number = 0  # grows when the last listener has gone, which ends the task that follows the feed
 
     async def create_table(self) -> None:
-        if not self._has_table:
+        if self.system.gateway.catalog.table(TABLE) is None:
             try:
                 await self.system.submit(Request([Statement(CREATE_TABLE, is_internal=True)]))
             except StoreError as error:  # its outcome is not that of the user's statement
                 raise Unavailable(f"the table of notifications was not created, so nothing happened: {error}") from None
-            self._has_table = True
 
     async def now(self) -> int:
         """Returns a timestamp above all commits so far."""
@@ -215,7 +213,6 @@ class NotificationHub:
         except Exception as error:
             if not isinstance(error, StoreError):
                 log.exception("the delivery of notifications ends because of a bug")
-            self._has_table = False
             for user_subscribers in list(self._by_user.values()):
                 user_subscribers.end(FatalError(f"notifications may be lost, so the connection ends: {error}", "57P01"))
 

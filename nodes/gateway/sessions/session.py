@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -27,15 +28,17 @@ from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.conversions import SplitQuery, ValueTypes
 from nodes.pgwire.errors import FatalError, notice_fields, sql_error
 from nodes.pgwire.settings import SessionSettings, is_on
+from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError, TooManyRequests, Unavailable
 from txstore.protocol import effects
-from txstore.protocol.classifier import DDL, TRANSACTION_ENDS
+from txstore.protocol.classifier import DDL, TRANSACTION_ENDS, UTILITY
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.relay import SessionState, SignalBackend
 from txstore.protocol.requests import FIRST_TYPE_ID, Column, DatabaseInfo, Result, Statement
 
 # A longer message ends the connection, so a row that is too big must fit.
 MAX_FRONTEND_MESSAGE_BYTES = 2 * MAX_MESSAGE_BYTES
+MAX_SPLIT_COMMANDS = 200  # a worker splits a query with more
 SHOWN_CHARACTERS = 1_000  # of the current statement, in the admin
 
 _SETTING = commands.split("SELECT current_setting($1, true)")[0]
@@ -224,8 +227,9 @@ class SqlSession:
 
     async def convert(self, work: Any) -> Any:
         """Runs one of nodes/pgwire/conversions.py."""
-        if work.size < MAX_COMPUTED:
-            return work.run()
+        return work.run() if work.size < MAX_COMPUTED else await self._in_worker(work)
+
+    async def _in_worker(self, work: Any) -> Any:
         self.transactions.interrupts.begin_request()
         deadline = deadline_after(self.gateway.host.now, self.settings.timeout_ms)
         converted = self.gateway.statements.in_worker(work, self.user.account.id, deadline)
@@ -234,9 +238,29 @@ class SqlSession:
     async def split(self, text: str) -> tuple[SqlCommand, ...]:
         if (known := commands.cached(text)) is not None:
             return known
-        found: tuple[SqlCommand, ...] = await self.convert(SplitQuery(text))
+        found: tuple[SqlCommand, ...] | None = None
+        if len(text) < MAX_COMPUTED and text.count(";") < MAX_SPLIT_COMMANDS:
+            with suppress(commands.NeedsParser):
+                found = commands.split(text, may_parse=False)
+        if found is None:
+            found = tuple(await self._in_worker(SplitQuery(text)))
         commands.remember(text, found)
         return found
+
+    async def query_within(self, tokens: TokenStream, start: int, end: int) -> SqlCommand:
+        """Returns the statement between these tokens, which must be one for the store, and no schema change."""
+        outer = tokens.command
+        if start >= end:
+            raise sql_error("42601", "syntax error: the query is missing")
+        offset = outer.tokens[start].start
+        try:
+            query = (await self.split(outer.sql[offset : outer.tokens[end - 1].end]))[0]
+        except StoreError as error:
+            raise outer.replace(start=outer.start + offset).locate_error(error) from None
+        if query.kind in (UTILITY, DDL):
+            tokens.at = start
+            raise tokens.syntax_error()
+        return query.replace(start=outer.start + offset)
 
     async def send_part(self, rows: ResultSet, data: bytes) -> None:
         """Sends some encoded rows. Both forms count for the user until the client reads."""

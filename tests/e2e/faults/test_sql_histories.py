@@ -6,6 +6,7 @@ import itertools
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -60,9 +61,12 @@ class Workload:
 
     def client(self, seed: int) -> None:
         rng = Random(seed)
-        with self._server.connect() as connection:
-            while self.is_running:
-                self._transaction(connection, rng, rng.choice((AUTOCOMMIT, AUTOCOMMIT, SERIALIZABLE, READ_COMMITTED)))
+        while self.is_running:
+            # A connection ends with its node.
+            with suppress(psycopg.OperationalError), self._server.connect() as connection:
+                while self.is_running and not connection.closed:
+                    begin = rng.choice((AUTOCOMMIT, AUTOCOMMIT, SERIALIZABLE, READ_COMMITTED))
+                    self._transaction(connection, rng, begin)
 
     def _begin(self) -> HistoryTxn:
         number = next(self._numbers)
@@ -91,9 +95,9 @@ class Workload:
                     self._end(reader)
             connection.commit()
         except psycopg.OperationalError as error:
-            txn.outcome = DID_NOT_HAPPEN if error.sqlstate in ("40001", "40P01") else UNKNOWN
-            connection.rollback()
+            txn.outcome = DID_NOT_HAPPEN if error.sqlstate in ("40001", "40P01", "57P01") else UNKNOWN
         self._end(txn)
+        connection.rollback()
 
 
 @pytest.mark.fuzz

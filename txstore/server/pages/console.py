@@ -18,10 +18,11 @@ from django.http import HttpRequest, HttpResponse
 from django.views.decorators.http import require_http_methods
 
 from monitoring.pages.views import may_read, render_page
+from nodes.grammar import syntax_of
 from txstore.client import Cluster
 from txstore.errors import BadRequest, Forbidden, StoreError
 from txstore.protocol import classifier, ids
-from txstore.protocol.lexer import split_statements
+from txstore.protocol.lexer import Token, split_statements
 from txstore.protocol.requests import (
     DEFAULT_DATABASE,
     PAGE_ROWS,
@@ -90,10 +91,7 @@ def run(
 ) -> dict[str, Any]:
     """Returns the `reply` and its `results`, or a `failure`. The user must be allowed to read. Without a `nonce`, the
     transaction is read-only."""
-    commands = [
-        Command(sql[tokens[0].start : tokens[-1].end], tokens[0].start, *classifier.classify([t.text for t in tokens]))
-        for tokens in split_statements(sql)
-    ]
+    commands = [_command(sql, tokens) for tokens in split_statements(sql)]
     begun = time.monotonic()
     try:
         reply = _submit(
@@ -104,6 +102,15 @@ def run(
     shown = min(max_rows, MAX_CELLS // max(1, sum(len(each.columns) for each in reply.results)))
     results = [_result(command, result, shown) for command, result in zip(commands, reply.results, strict=False)]
     return {"reply": reply, "results": results, "took_s": time.monotonic() - begun}
+
+
+def _command(sql: str, tokens: list[Token]) -> Command:
+    text = sql[tokens[0].start : tokens[-1].end]
+    try:
+        syntax = syntax_of(text, [token.text for token in tokens])
+    except StoreError:  # the store reports it, with the number of the statement
+        return Command(text, tokens[0].start, classifier.READ, "")
+    return Command(text, tokens[0].start, syntax.kind, syntax.tag)
 
 
 def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:

@@ -3,10 +3,12 @@
 from collections.abc import Callable
 
 from nodes.pgwire import settings as guc
-from nodes.pgwire.commands import split
+from nodes.pgwire.commands import SqlCommand
 from nodes.pgwire.errors import sql_error
 from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported, OutcomeUnknown, StoreError
+from txstore.protocol.classifier import UTILITY
+from txstore.protocol.lexer import tokenize
 from txstore.protocol.relay import EditRoles
 from txstore.server.accounts import scram
 from txstore.server.roles.editor import RoleChange, RoleEditor
@@ -23,7 +25,7 @@ _REFUSED = ("noinherit", "createrole", "replication", "bypassrls", "connection l
 
 def run(request: EditRoles) -> list[str]:
     """Returns the notices. Parsing includes the slow hashing of a password, so it comes before the transaction."""
-    tokens = TokenStream(split(request.sql)[0].replace(start=request.start))
+    tokens = TokenStream(SqlCommand(request.sql, request.start, UTILITY, "", tokens=tuple(tokenize(request.sql))))
     edit = _Parser(request, tokens).statement()
     tokens.end()
 

@@ -31,7 +31,7 @@ from nodes.pgwire.errors import FatalError, sql_error
 from nodes.pgwire.messages import Row
 from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported, StoreError
-from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
+from txstore.protocol.classifier import READ, WRITE
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 from txstore.protocol.requests import FIRST_TYPE_ID
 
@@ -72,8 +72,7 @@ async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) ->
     start, query, table, names = tokens.at, None, "", list[str]()
     if tokens.take("("):
         tokens.skip_parentheses()
-        if (query := tokens.command.part(start + 1, tokens.at - 1)).kind in (UTILITY, DDL):
-            raise sql_error("42601", "COPY needs a query in its parentheses")
+        query = await session.query_within(tokens, start + 1, tokens.at - 1)
     else:
         while tokens.name() and tokens.take("."):
             pass

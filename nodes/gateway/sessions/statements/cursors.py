@@ -58,7 +58,7 @@ _DIRECTIONS = {
 }  # fmt: skip
 
 
-def parse_declare(tokens: TokenStream) -> CursorDeclaration:
+async def parse_declare(session: SqlSession, tokens: TokenStream) -> CursorDeclaration:
     name, can_scroll = tokens.name(), None
     while not tokens.take("cursor"):
         if tokens.peek() == "binary":
@@ -69,7 +69,7 @@ def parse_declare(tokens: TokenStream) -> CursorDeclaration:
                 raise sql_error("42P11", "cannot specify both SCROLL and NO SCROLL")
     is_holdable = tokens.take("with hold", "without hold") == "with hold"
     tokens.expect("for")
-    if (query := tokens.query()).kind != READ:
+    if (query := await session.query_within(tokens, tokens.at, len(tokens.command.tokens))).kind != READ:
         raise sql_error("42P11", "a cursor must have a query that changes nothing")
     if can_scroll and query.locks_rows:
         raise NotSupported("a SCROLL cursor with FOR UPDATE or FOR SHARE")
@@ -77,7 +77,7 @@ def parse_declare(tokens: TokenStream) -> CursorDeclaration:
 
 
 async def declare(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
-    name, can_scroll, is_holdable, query = parse_declare(tokens)
+    name, can_scroll, is_holdable, query = await parse_declare(session, tokens)
     if not is_holdable and not session.transactions.current_block().is_explicit:
         raise sql_error("25P01", "DECLARE CURSOR can only be used in transaction blocks")
     if session.portals.get(name) is not None:
@@ -108,7 +108,7 @@ async def _with_digests(session: SqlSession, query: SqlCommand) -> SqlCommand | 
     if await session.runner.evaluate(_MAY_READ_ROWS, [source["table"]]) != "t":
         return None
     digest = f", md5(ROW({source['alias'] or source['table']}.*)::text) AS txstore_digest "
-    (digested,) = split(query.sql[: tokens[start].start] + digest + query.sql[tokens[start].start :])
+    (digested,) = await session.split(query.sql[: tokens[start].start] + digest + query.sql[tokens[start].start :])
     return digested.replace(start=query.start)
 
 

@@ -59,7 +59,8 @@ async def _describe_utility(
             await session.describe(target)
             return target.columns, []
         case "declare":
-            query = cursors.parse_declare(tokens).query.with_casts(await session.user_types.casts(statement.oids))
+            declaration = await cursors.parse_declare(session, tokens)
+            query = declaration.query.with_casts(await session.user_types.casts(statement.oids))
             return None, types.of_parameters(await session.runner.describe(query))
     return None, []
 
@@ -289,7 +290,7 @@ async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
     tokens.expect(") as" if casts else "as")
     if session.statements.get(name) is not None:
         raise sql_error("42P05", f'prepared statement "{name}" already exists')
-    query = tokens.query().with_casts(casts)
+    query = (await session.query_within(tokens, tokens.at, len(tokens.command.tokens))).with_casts(casts)
     oids = [0] * max(query.count, len(casts))
     statement = PreparedStatement(query, oids, is_from_sql=True, source=tokens.command.sql)
     await session.describe(statement)

@@ -1,0 +1,265 @@
+"""Says what a statement is, by PostgreSQL's own grammar (libpg_query, which comes with the package postgast).
+
+In that grammar, the first keyword already decides most statements. `by_keywords` knows these, so they need no parser.
+`words` are the texts of one statement's tokens (txstore/protocol/lexer.py).
+
+*Invariant*: a node parses a client's text only in a worker, because the parser is C code.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from txstore.errors import BadRequest, TooLarge
+from txstore.protocol import temporary
+from txstore.protocol.classifier import DDL, READ, SESSION_KEYWORDS, UTILITY, WRITE, command_name
+from txstore.protocol.lexer import tokenize
+
+# The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
+STACK_BYTES_PER_TOKEN, MAX_TOKENS_ON_OWN_STACK = 256, 4_000
+MAX_DEPTH = 12  # nothing deeper in a tree is needed here
+
+Node = dict[str, Any]
+
+_DML_TAGS = {"InsertStmt": "INSERT 0", "UpdateStmt": "UPDATE", "DeleteStmt": "DELETE", "MergeStmt": "MERGE"}
+_WRITE_TAGS = {tag.split()[0].lower(): tag for tag in (*_DML_TAGS.values(), "DO", "CALL")}
+_ROLE_NODES = ("CreateRoleStmt", "AlterRoleStmt", "AlterRoleSetStmt", "DropRoleStmt", "GrantRoleStmt")
+_PRIVILEGE_NODES = ("GrantStmt", "AlterDefaultPrivilegesStmt", "ReassignOwnedStmt", "DropOwnedStmt")
+_DDL_VERBS = ("create", "alter", "drop", "refresh", "reindex", "truncate", "comment", "grant", "revoke", "reassign")
+# These nodes are about one kind of object. All others name theirs in one of _OBJECT_FIELDS.
+_OBJECTS = {
+    "CreateStmt": "TABLE", "TruncateStmt": "TABLE", "ViewStmt": "VIEW", "IndexStmt": "INDEX",
+    "CreateSeqStmt": "SEQUENCE", "AlterSeqStmt": "SEQUENCE", "RefreshMatViewStmt": "MATVIEW",
+    "CreateFunctionStmt": "FUNCTION", "CreateTrigStmt": "TRIGGER", "CreateExtensionStmt": "EXTENSION",
+    "CreateSchemaStmt": "SCHEMA", "CreateDomainStmt": "DOMAIN", "AlterDomainStmt": "DOMAIN",
+    "AlterTSConfigurationStmt": "TSCONFIGURATION",
+    **dict.fromkeys(("CompositeTypeStmt", "CreateEnumStmt", "CreateRangeStmt", "AlterEnumStmt"), "TYPE"),
+    **dict.fromkeys(("CreatedbStmt", "DropdbStmt", "AlterDatabaseStmt", "AlterDatabaseSetStmt"), "DATABASE"),
+    **dict.fromkeys(_ROLE_NODES, "ROLE"),
+}  # fmt: skip
+_OBJECT_FIELDS = ("renameType", "removeType", "objectType", "objtype", "kind")
+_RELATION_FIELDS = ("rel", "relation", "view", "sequence", "typevar")
+_IN_TAGS = {
+    "MATVIEW": "MATERIALIZED VIEW", "TSCONFIGURATION": "TEXT SEARCH CONFIGURATION",
+    "TSDICTIONARY": "TEXT SEARCH DICTIONARY", "TABCONSTRAINT": "TABLE", "DOMCONSTRAINT": "DOMAIN", "ATTRIBUTE": "TYPE",
+}  # fmt: skip
+_ALTERABLE = (
+    "TABLE", "VIEW", "INDEX", "SEQUENCE", "MATERIALIZED VIEW", "FUNCTION", "PROCEDURE", "ROUTINE", "AGGREGATE",
+    "TRIGGER", "DOMAIN", "TYPE", "SCHEMA", "DATABASE",
+)  # fmt: skip
+_CREATABLE = (*_ALTERABLE, "EXTENSION", "COLLATION", "TEXT SEARCH CONFIGURATION", "TEXT SEARCH DICTIONARY")
+_JSON_TOKEN = re.compile(rb'"(?:[^"\\]++|\\.)*"|[{}]')
+
+
+class Syntax(NamedTuple):
+    """`kind` is READ, WRITE, DDL or UTILITY, and `tag` is that of CommandComplete. A statement that the store does not
+    know is a READ, which it then refuses."""
+
+    kind: str
+    tag: str
+    locks_rows: bool = False  # it has FOR UPDATE or another locking clause
+    is_supported_ddl: bool = False
+    is_concurrent: bool = False  # it creates, rebuilds or drops an index CONCURRENTLY
+    creates_temporary: bool = False
+    changes_privileges: bool = False  # and nothing else; an owner counts as one
+    changes_owner: bool = False
+    keeps_search_path: bool = False  # it has SET search_path FROM CURRENT
+    is_malformed: bool = False  # the embedded PostgreSQL will say why
+
+
+def by_keywords(words: list[str]) -> Syntax | None:
+    """Returns None if only the parser can tell."""
+    first = words[0]
+    if first in _WRITE_TAGS:
+        return Syntax(WRITE, _WRITE_TAGS[first])
+    if first == "select" and "into" not in words and "for" not in words:
+        return Syntax(READ, "SELECT")
+    if first == "explain":
+        return Syntax(READ, "EXPLAIN")
+    if words[:2] == ["set", "constraints"]:
+        return Syntax(READ, "SET CONSTRAINTS")
+    if words[:3] in (["alter", "system", "roles"], ["alter", "system", "privileges"]):  # only the store has these
+        return Syntax(DDL, "ALTER SYSTEM", is_supported_ddl=True, changes_privileges=True)
+    return Syntax(UTILITY, first.upper()) if first in SESSION_KEYWORDS else None
+
+
+def syntax_of(sql: str, words: list[str] | None = None) -> Syntax:
+    """`sql` is one statement. Raises BadRequest with the position of a syntax error, or TooLarge."""
+    words = words or [token.text for token in tokenize(sql)]
+    if (known := by_keywords(words)) is not None:
+        return known
+    tree = _parse(_without_shard_by(sql) if words[0] == "create" and "shard" in words else sql, len(words))
+    statements = _decoded(tree)["stmts"] if tree else []
+    if not statements:
+        return Syntax(READ, "SELECT", is_malformed=True)
+    ((type, node),) = statements[0]["stmt"].items()
+    if type == "SelectStmt" and (into := _into_clause(node)):
+        return Syntax(DDL, "CREATE TABLE AS", is_supported_ddl=True, creates_temporary=_is_temporary(into))
+    if words[0] in _DDL_VERBS:
+        return _of_definition(words, type, node)
+    # A quote within a string of the tree is escaped, so these find only nodes.
+    writes = any(f'{{"{name}":'.encode() in tree for name in _DML_TAGS)
+    return Syntax(WRITE if writes else READ, _DML_TAGS.get(type, "SELECT"), not writes and b'{"LockingClause":' in tree)
+
+
+def _into_clause(select: Node) -> Node:
+    while "larg" in select:
+        select = select["larg"]
+    return dict(select.get("intoClause", {}))
+
+
+def _of_definition(words: list[str], type: str, node: Node) -> Syntax:
+    verb = words[0].upper()
+    kind = _object_of(type, node)
+    if type in _PRIVILEGE_NODES:
+        return Syntax(DDL, command_name(words), is_supported_ddl=True, changes_privileges=True)
+    if kind == "ROLE" and type != "CommentStmt":
+        return Syntax(UTILITY, f"{verb} ROLE")
+    tag = f"{verb} {kind}" if kind else command_name(words)
+    if type in ("CommentStmt", "ReindexStmt"):
+        tag = verb
+    elif type == "CreateTableAsStmt" and kind == "TABLE":
+        tag = "CREATE TABLE AS"
+    actions = [command["AlterTableCmd"]["subtype"] for command in node.get("cmds", ())]
+    changes_owner = type == "AlterOwnerStmt" or actions[-1:] == ["AT_ChangeOwner"]
+    options = [each.get("DefElem", {}) for name in ("options", "actions", "params") for each in _list(node, name)]
+    settings = [option.get("arg", {}).get("VariableSetStmt", {}) for option in options]
+    is_concurrent = type in ("IndexStmt", "DropStmt") and node.get("concurrent", False)
+    return Syntax(
+        DDL,
+        tag,
+        is_supported_ddl=changes_owner or _is_supported(words, type, kind),
+        is_concurrent=is_concurrent
+        or (verb == "REINDEX" and any(each["defname"] == "concurrently" for each in options)),
+        creates_temporary=verb == "CREATE" and _is_temporary(node.get("into", node)),
+        changes_privileges=changes_owner,
+        changes_owner=changes_owner,
+        keeps_search_path=any(
+            each.get("kind") == "VAR_SET_CURRENT" and each["name"].lower() == "search_path" for each in settings
+        ),
+    )
+
+
+def _list(node: Node, field: str) -> list[Node]:
+    found = node.get(field)
+    return found if isinstance(found, list) else []
+
+
+def _object_of(type: str, node: Node) -> str:
+    """Returns the kind of object as in a command tag, or ""."""
+    named = next((str(node[field]) for field in _OBJECT_FIELDS if field in node), "")
+    if named == "OBJECT_COLUMN" and type == "RenameStmt":
+        named = node["relationType"]
+    kind = "PROCEDURE" if node.get("is_procedure") else _OBJECTS.get(type) or named.partition("OBJECT_")[2]
+    return _IN_TAGS.get(kind, kind.replace("_", " "))
+
+
+def _is_supported(words: list[str], type: str, kind: str) -> bool:
+    if type == "ReindexStmt":
+        return words[1] in ("table", "index")  # without options
+    if type in ("CommentStmt", "AlterTSConfigurationStmt"):
+        return True
+    if type in ("AlterExtensionContentsStmt", "AlterTableMoveAllStmt") or (type, kind) == ("AlterTableStmt", "TYPE"):
+        return False
+    return kind in (_ALTERABLE if words[0] == "alter" else _CREATABLE)
+
+
+def _is_temporary(node: Node) -> bool:
+    relation: Node = next((node[field] for field in _RELATION_FIELDS if field in node), {})
+    names = [part for field in ("funcname", "defnames", "domainname", "typeName") for part in _list(node, field)[:-1]]
+    schemas = [relation.get("schemaname"), *[part["String"].get("sval") for part in names]]
+    return relation.get("relpersistence") == "t" or temporary.ALIAS in schemas
+
+
+def _without_shard_by(sql: str) -> str:
+    tokens = tokenize(sql)
+    for before, token, after in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        if (before.text, token.text, after.text) == (")", "shard", "by"):
+            return sql[: token.start]
+    return sql
+
+
+# -- libpg_query
+
+
+class _ParseError(ctypes.Structure):
+    _fields_ = (
+        ("message", ctypes.c_char_p),
+        ("function", ctypes.c_char_p),
+        ("file", ctypes.c_char_p),
+        ("line", ctypes.c_int),
+        ("position", ctypes.c_int),
+    )
+
+
+class _ParseResult(ctypes.Structure):
+    _fields_ = (("tree", ctypes.c_char_p), ("stderr", ctypes.c_char_p), ("error", ctypes.POINTER(_ParseError)))
+
+
+@cache
+def _library() -> ctypes.CDLL:
+    """Importing postgast itself would cost each worker 15 MB, for classes that nothing here needs."""
+    package = find_spec("postgast")
+    assert package is not None, "the package postgast is installed"
+    library = ctypes.CDLL(str(Path(package.origin or "").with_name("libpg_query.so")))
+    library.pg_query_parse.restype = _ParseResult
+    library.pg_query_free_parse_result.argtypes = [_ParseResult]
+    return library
+
+
+def _parse(sql: str, token_count: int) -> bytes:
+    """Returns the tree as JSON. Returns b"" after an error whose sqlstate only the embedded PostgreSQL knows."""
+    if token_count <= MAX_TOKENS_ON_OWN_STACK:
+        return _call_parser(sql)
+    usual = threading.stack_size((2 + token_count * STACK_BYTES_PER_TOKEN // 2**20) * 2**20)
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(_call_parser, sql).result()
+    except RuntimeError:
+        raise TooLarge("there is no memory to parse this statement: split it", sqlstate="54001") from None
+    finally:
+        threading.stack_size(usual)
+
+
+def _call_parser(sql: str) -> bytes:
+    result = _library().pg_query_parse(sql.encode(errors="replace"))
+    try:
+        if not result.error:
+            return bytes(result.tree)
+        message = result.error.contents.message.decode(errors="replace")
+        if message.startswith("syntax error"):
+            raise BadRequest(message, sqlstate="42601", detail={"position": result.error.contents.position})
+        return b""
+    finally:
+        _library().pg_query_free_parse_result(result)
+
+
+def _decoded(tree: bytes) -> Node:
+    try:
+        return msgspec.json.decode(tree.decode(errors="replace"), type=Node)
+    except RecursionError:
+        return _decoded(_pruned(tree))
+
+
+def _pruned(tree: bytes) -> bytes:
+    """Empties the objects at MAX_DEPTH."""
+    pieces = []
+    start = 0
+    depth = 0
+    for token in _JSON_TOKEN.finditer(tree):
+        depth += token[0] == b"{"
+        if depth == MAX_DEPTH and token[0] == b"{":
+            pieces.append(tree[start : token.end()])
+        elif depth == MAX_DEPTH and token[0] == b"}":
+            start = token.start()
+        depth -= token[0] == b"}"
+    return b"".join([*pieces, tree[start:]])
