@@ -14,7 +14,6 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import psutil
 import psycopg
 from psycopg.conninfo import make_conninfo
 
@@ -107,15 +106,14 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Opens connections that each read one row and stay. Returns their number (`open`), and by how many kB each makes
-    the SQL server grow (`idle_kb`)."""
+    the SQL server and the nodes grow (`idle_kb`)."""
     subject, count = PgwireSubject(directory, READS), min(CONNECTIONS, options.rows)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with ExitStack() as stack:
         stack.callback(subject.stop)
         subject.start()
         subject.load(count, balance=1)
-        process = psutil.Process(subject.server.process.pid)
-        before = process.memory_info().rss
+        before = subject.server.resident_mb()
         for id in range(1, count + 1):
             stack.enter_context(subject.server.connect()).execute("SELECT balance FROM accounts WHERE id = %s", [id])
-        return {"open": count, "idle_kb": round((process.memory_info().rss - before) / 1024 / count, 1)}
+        return {"open": count, "idle_kb": round((subject.server.resident_mb() - before) * 1024 / count, 1)}

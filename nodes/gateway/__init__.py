@@ -2,6 +2,7 @@
 
 Each layer imports only those below it:
 
+    sessions/                               holds SQL sessions, which make requests
     gateway.py                              admits requests and delivers messages
     one_shot.py, interactive.py, feeds.py   run the three kinds of request
     execution/                              plans and runs statements

@@ -63,7 +63,7 @@ def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text
 
 
 def with_type_names(entries: Catalog, stmt: text.StatementText) -> text.StatementText:
-    """Names the types that the SQL server has given by their ids."""
+    """Names the types that a session has given by their ids."""
     edits = []
     for token in tokenize(stmt.sql) if TYPE_BY_ID in stmt.sql else ():
         if found := _TYPE_ID.fullmatch(token.text):

@@ -60,7 +60,7 @@ def has_long_values(statement: Statement) -> bool:
 
 
 def _split(statement: Statement) -> SplitText | None:
-    """Returns None unless it has literals, and comes from the SQL server, whose clients put values into the text."""
+    """Returns None unless it has literals, and comes from an SQL session, whose clients put values into the text."""
     if not (statement.as_text or statement.is_described) or statement.page is not None:
         return None
     if "\0" in statement.sql or isinstance(statement.params, dict):

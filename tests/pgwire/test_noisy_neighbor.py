@@ -48,10 +48,10 @@ def users(server: SqlServer) -> None:
 @pytest.mark.alone
 @pytest.mark.parametrize("name", FLOODS)
 def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: psycopg.Connection, name: str) -> None:
-    """It reads the CPU time of the server, so that a busy machine does not matter."""
+    """It reads the CPU time of the server and the nodes, so that a busy machine does not matter."""
 
     def cpu_s() -> float:
-        return time.clock_gettime((~server.process.pid << 3) | 2)
+        return sum(time.clock_gettime((~pid << 3) | 2) for pid in server.pids())
 
     with server.connect("writer") as writer, closing(RawConnection(writer)) as raw, ThreadPoolExecutor(1) as thread:
         flooding, longest = thread.submit(raw.send, FLOODS[name]), 0.0

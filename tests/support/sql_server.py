@@ -71,8 +71,12 @@ class SqlServer:
         names = {"host": "PGHOST", "port": "PGPORT", "user": "PGUSER", "password": "PGPASSWORD", "dbname": "PGDATABASE"}
         return {**os.environ, **{names[name]: str(value) for name, value in self.options().items()}}
 
+    def pids(self) -> list[int]:
+        """Returns the processes that hold connections and sessions: this server, and the nodes."""
+        return [self.process.pid, *[node.pid for node in self.cluster.processes.values()]]
+
     def resident_mb(self) -> int:
-        return psutil.Process(self.process.pid).memory_info().rss >> 20
+        return sum(psutil.Process(pid).memory_info().rss for pid in self.pids()) >> 20
 
     def descriptors(self) -> int:
         return psutil.Process(self.process.pid).num_fds()

@@ -1,4 +1,4 @@
-"""Defines the table through which the SQL servers and the gateways send notifications to all listeners."""
+"""Defines the table through which sessions and requests send notifications to all listeners."""
 
 from __future__ import annotations
 

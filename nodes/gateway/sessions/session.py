@@ -17,7 +17,7 @@ from nodes.gateway.sessions.portals import Portal, PreparedStatement
 from nodes.gateway.sessions.retries import AutoRetry, Spool
 from nodes.gateway.sessions.session_functions import FunctionCall
 from nodes.gateway.sessions.store.result_sets import ResultSet, size_of_columns
-from nodes.gateway.sessions.store.runner import Params, StatementRunner
+from nodes.gateway.sessions.store.runner import Params, SessionRunner
 from nodes.gateway.sessions.store.temporary import TempSchema
 from nodes.gateway.sessions.store.transactions import Transactions
 from nodes.gateway.sessions.store.user_types import UserTypeCache
@@ -59,7 +59,7 @@ class SqlSession:
         self.transactions = Transactions(self.gateway, user, self.settings, channel, self._on_lock_lost)
         on_lost = partial(self.terminate, "the temporary tables are lost, because their lease could not be renewed")
         temp_schema = TempSchema(self.settings, hub.system, on_lost)
-        self.runner = StatementRunner(self.transactions, temp_schema, self.warn, self._apply)
+        self.runner = SessionRunner(self.transactions, temp_schema, self.warn, self._apply)
         self.timeouts = SessionTimeouts(user.tasks.env, self.settings, self.terminate)
         self.retries = AutoRetry(user, channel, self.settings, self.transactions)
         self.notifications = SessionNotifications(user, pid, channel, self.settings, self.transactions, hub)

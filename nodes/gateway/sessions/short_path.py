@@ -110,12 +110,8 @@ class ShortPath:
         now_us = session.user.tasks.env.clock_ms() * 1000 if block is None else block.now_us
         session.user.check_memory_limit()
         read = self._known.find(session.settings.plan_scope, session.user.account.id, sql, params, now_us)
-        if (
-            read is not None
-            and block is not None
-            and block.txn is not None
-            and not block.txn.may_read_beside(read.bound)
-        ):
+        txn = None if block is None else block.txn
+        if read is not None and txn is not None and not txn.may_read_beside(read.bound):
             return None
         self._sql = sql
         return read

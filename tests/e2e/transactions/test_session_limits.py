@@ -1,11 +1,10 @@
-"""Sessions hold up when they are many, slow, or behind a load balancer."""
+"""Sessions hold up when they are many, or behind a load balancer."""
 
 from __future__ import annotations
 
 import resource
 import socket
 import struct
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -19,15 +18,13 @@ from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import eventually
 from txstore.server.pgwire.users import MAX_CONNECTIONS
 
-SPOOL_IDLE_S = 4
 CANCEL_REQUEST = struct.pack(">II", 16, 80877102)
 
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SqlServer]:
     """One node has all transactions, as the local node of a host does."""
-    constants = {"spool_idle_ms": SPOOL_IDLE_S * 1000}
-    with serve_sql(tmp_path_factory.mktemp("limits"), nodes=1, shards=1, replicas=1, constants=constants) as server:
+    with serve_sql(tmp_path_factory.mktemp("limits"), nodes=1, shards=1, replicas=1) as server:
         server.add_users()
         with server.connect("writer") as connection:
             connection.execute("CREATE TABLE t (id INT PRIMARY KEY)")
@@ -47,17 +44,6 @@ def test_a_role_gets_its_connections_and_transactions_and_then_an_error(server: 
             sessions[-1].execute("SET statement_timeout = 0; BEGIN; INSERT INTO t VALUES (-1)")
     with server.connect() as admin:
         assert admin.execute("SELECT count(*) FROM t").fetchone() == (MAX_OPEN_PER_USER,)
-
-
-def test_a_cursor_that_is_fetched_slowly_keeps_its_rows(server: SqlServer) -> None:
-    with server.connect() as connection:
-        connection.execute("DECLARE slow NO SCROLL CURSOR WITH HOLD FOR SELECT DISTINCT generate_series(1, 25000)")
-        count = 0
-        until = time.monotonic() + SPOOL_IDLE_S + 1
-        while time.monotonic() < until:
-            count += connection.execute("FETCH 1 FROM slow").rowcount
-            time.sleep(0.2)
-        assert count + connection.execute("FETCH ALL FROM slow").rowcount == 25_000
 
 
 def _cancel_key(server: SqlServer, pid: int) -> bytes:

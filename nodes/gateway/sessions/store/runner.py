@@ -60,7 +60,7 @@ Params = Sequence[str | None]
 Fetch = Callable[[Statement], Awaitable[list[Result]]]
 
 
-class StatementRunner:
+class SessionRunner:
     """`warn` sends a notice with a severity, a sqlstate and a message. `apply` gets the notifications and settings of
     statements. The coroutines raise StoreError."""
 

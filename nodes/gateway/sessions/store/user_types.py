@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from nodes.gateway.sessions.base.users import MeteredDict, UserState
-from nodes.gateway.sessions.store.runner import StatementRunner
+from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.pgwire import types
 from nodes.pgwire.commands import split
 from nodes.pgwire.types import UserType
@@ -32,7 +32,7 @@ FROM pg_type AS t WHERE oid = ANY ($1::text::oid[])""")
 class UserTypeCache:
     """Caches the type definitions of one session. The coroutines raise StoreError."""
 
-    def __init__(self, user: UserState, runner: StatementRunner) -> None:
+    def __init__(self, user: UserState, runner: SessionRunner) -> None:
         self._runner = runner
         self._cache: MeteredDict[UserType] = MeteredDict(user)
 

@@ -1,0 +1,238 @@
+"""Runs SQL sessions in simulated nodes, with events at moments that a real client cannot choose."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from nodes.gateway.sessions.manager import SILENT_MS
+from nodes.gateway.sessions.store.runner import SessionRunner
+from tests.pgwire.raw import SYNC, bind, describe, execute, parse
+from tests.sim.env.timeline import MS, SECOND
+from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
+from tests.sim.sql_sessions import SimServer, SimSession
+from txstore.protocol import ids, relay
+
+SETUP = (
+    roles_sql(),
+    "CREATE TABLE t (id int PRIMARY KEY, code int UNIQUE, n int)",
+    "INSERT INTO t SELECT id, id, 0 FROM generate_series(1, 8) id",
+    "GRANT ALL ON t TO app",
+)
+BY_KEY = "SELECT n FROM t WHERE id = 1"
+BY_INDEX = "SELECT n FROM t WHERE code = 1"
+ADD = "UPDATE t SET n = n + 1 WHERE id = 1"
+reads = pytest.mark.parametrize("sql", [BY_KEY, BY_INDEX])
+
+
+@contextmanager
+def two_sessions(**constants: int) -> Iterator[tuple[LockstepCluster, SimSession, SimSession]]:
+    with lockstep(*SETUP, **constants) as cluster:
+        yield cluster, SimServer(cluster, 1).connect(), SimServer(cluster, 2).connect()
+
+
+def only(value: int) -> list[Any]:
+    return [[str(value)], "SELECT 1"]
+
+
+def on_short_path(session: SimSession, *messages: bytes | str) -> list[Any]:
+    session.run(*messages)
+    with patch.object(SessionRunner, "run", side_effect=AssertionError):
+        return session.run(*messages)
+
+
+# -- the short path
+
+
+@reads
+def test_a_known_read_sees_every_commit_and_the_writes_of_its_own_block(sql: str) -> None:
+    with two_sessions() as (_, reader, writer):
+        assert on_short_path(reader, sql) == only(0)
+        writer.run(ADD)
+        assert reader.run(sql) == only(1)
+        reader.run(f"BEGIN; {sql}")
+        writer.run(ADD)
+        assert on_short_path(reader, sql) == only(2)
+        reader.run(ADD)
+        assert reader.run(sql) == only(3)
+        reader.run("SELECT 1 / 0")
+        assert reader.run(sql) == ["25P02"]
+
+
+@reads
+def test_a_known_read_keeps_to_the_snapshot_of_its_block(sql: str) -> None:
+    with two_sessions() as (_, reader, writer):
+        assert on_short_path(reader, sql) == only(0)
+        reader.run(f"BEGIN ISOLATION LEVEL REPEATABLE READ; {sql}")
+        writer.run(ADD)
+        assert [reader.run(sql), reader.run(sql)] == [only(0)] * 2
+
+
+@reads
+@pytest.mark.parametrize(
+    ("change", "error"), [("REVOKE ALL ON t FROM app", "42501"), ("ALTER TABLE t DROP n", "42703")]
+)
+def test_a_known_read_obeys_a_change_that_its_node_has_missed(sql: str, change: str, error: str) -> None:
+    with two_sessions() as (cluster, _, reader):
+        assert on_short_path(reader, sql) == only(0)
+        gateway = reader.server.driver.gateway
+        version = gateway.catalog.version
+        cluster.network_faults.cut_logs |= {(1, 2, ids.group_code("s0"))}
+        Client(cluster, 1).rounds(change)
+        assert gateway.catalog.version == version
+        reader.send(sql)
+        cluster.run(10 * MS)
+        cluster.network_faults.cut_logs.clear()
+        assert reader.answers() == [error]
+
+
+@reads
+def test_a_known_read_does_not_believe_a_deposed_leader_in_its_own_node(sql: str) -> None:
+    with lockstep(*SETUP, shards=1) as cluster:
+        reader = SimServer(cluster, 2).connect()
+        assert on_short_path(reader, sql) == only(0)
+        assert cluster.depose("s1") == 2
+        Client(cluster, 1).rounds(ADD)
+        reader.run("SET statement_timeout = 2000")
+        assert reader.run(sql) in (only(1), ["57014"])
+
+
+def test_a_known_read_leaves_its_errors_to_the_general_way() -> None:
+    def share(parts: bytes) -> bytes:
+        return bind(parts, statement="share") + describe("P") + execute() + SYNC
+
+    with two_sessions() as (_, reader, _):
+        reader.run(parse("SELECT code / $1 FROM t WHERE id = 8", "share"), SYNC)
+        assert on_short_path(reader, share(b"2")) == only(4)
+        assert reader.run(share(b"0"), share(b"x"), share(b"4")) == ["22012", "22P02", *only(2)]
+
+
+# -- interrupts
+
+
+@pytest.mark.parametrize("sql", [ADD, "UPDATE t SET n = n + 1 WHERE code > 0", f"BEGIN; {ADD}; COMMIT"])
+def test_a_write_is_reported_as_cancelled_only_if_it_has_not_happened(sql: str) -> None:
+    with two_sessions() as (cluster, session, _):
+        committed = 0
+        for hops in range(40):
+            session.send(sql)
+            cluster.run(hops * HOP)
+            session.cancel()
+            last = session.answers()[-1]
+            assert last in ("57014", "COMMIT", "UPDATE 1", "UPDATE 8")
+            committed += last != "57014"
+            assert session.run("ROLLBACK", f"{BY_KEY} FOR UPDATE") == ["ROLLBACK", *only(committed)]
+        assert 0 < committed < 40
+
+
+def test_a_cancel_is_not_lost_between_two_requests_of_a_statement() -> None:
+    with two_sessions() as (cluster, session, holder):
+        holder.run(f"BEGIN; {ADD}")
+        for hops in range(1, 12):
+            session.run("ROLLBACK; BEGIN; UPDATE t SET n = 0 WHERE id = 2; SAVEPOINT s")
+            session.send(ADD)
+            cluster.run(hops * HOP)
+            session.cancel()
+            assert session.answers() == ["57014"]
+
+
+# -- the end of a session
+
+
+def test_a_bug_in_a_session_ends_only_its_connection(caplog: pytest.LogCaptureFixture) -> None:
+    with two_sessions() as (_, session, _):
+        neighbour = session.server.connect()
+        session.run(f"BEGIN; {ADD}")
+        with patch.object(SessionRunner, "run", side_effect=KeyError):
+            assert session.run(ADD) == ["XX000"]
+        assert session.outputs[-1].phase is relay.Phase.CLOSED
+        assert neighbour.run(f"{BY_KEY} FOR UPDATE") == only(0)
+        assert "because of a bug" in caplog.text
+
+
+@pytest.mark.parametrize("is_closed", [True, False], ids=["gone", "silent"])
+def test_the_locks_of_a_lost_sql_server_end(is_closed: bool) -> None:
+    with two_sessions(interactive_idle_ms=SILENT_MS) as (cluster, session, _):
+        session.run(f"BEGIN; {ADD}; SELECT pg_advisory_lock(1)")
+        if is_closed:
+            session.server.driver.sessions.on_lost(session.server.connection)
+        cluster.run(SECOND + (0 if is_closed else SILENT_MS * MS))
+        take = "SELECT n FROM t WHERE id = 1 AND (SELECT pg_try_advisory_lock(1)) FOR UPDATE NOWAIT"
+        assert SimServer(cluster, 3).connect().run(take) == only(0)
+
+
+# -- slow clients
+
+
+def test_a_client_that_does_not_read_gets_only_one_window() -> None:
+    with two_sessions() as (cluster, session, _):
+        before = len(session.received)
+        session.send("SELECT repeat('x', 100000) FROM t")
+        cluster.run(SECOND)
+        assert len(session.received) - before == relay.WINDOW_BYTES
+        while not session.has_answered:
+            session.send()
+            cluster.run(MS)
+        assert session.answers() == [["x" * 100_000]] * 8 + ["SELECT 8"]
+
+
+def test_a_cursor_that_is_fetched_slowly_keeps_its_rows() -> None:
+    with two_sessions(spool_idle_ms=4_000) as (cluster, session, _):
+        for name in ("slow", "idle"):
+            session.run(f"DECLARE {name} NO SCROLL CURSOR WITH HOLD FOR SELECT DISTINCT generate_series(1, 25000)")
+        for _ in range(10):
+            assert session.run("FETCH 1 FROM slow")[-1] == "FETCH 1"
+            cluster.run(SECOND)
+        assert session.run("MOVE ALL FROM slow") == ["MOVE 24990"]
+        assert session.run("MOVE ALL FROM idle") == ["24000"]
+
+
+# -- all at once
+
+TRANSFER = (
+    "UPDATE t SET n = n - 1 WHERE {column} = {0}; UPDATE t SET n = n + 1 WHERE id = {1}; INSERT INTO log VALUES ({2})"
+)
+BLOCKS = ("{}", "BEGIN; {}; COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE; SAVEPOINT s; {}; COMMIT")
+
+
+@pytest.mark.fuzz
+def test_transfers_happen_once_or_not_at_all_under_cancels_disconnects_and_splits(seed: int) -> None:
+    rng = Random(seed)
+    with lockstep(*SETUP, "CREATE TABLE log (number int)", "GRANT ALL ON log TO app") as cluster:
+        servers = [SimServer(cluster, node) for node in (1, 2, 3)]
+        allowed_counts: dict[str, tuple[int, ...]] = {}
+        for round in range(25):
+            sessions = {f"{round + 1}{at}": server.connect() for at, server in enumerate(servers)}
+            for number, session in sessions.items():
+                sql = TRANSFER.format(*rng.sample(range(1, 4), 2), number, column=rng.choice(("id", "code")))
+                session.send(rng.choice(BLOCKS).format(sql))
+            cluster.run(rng.randrange(30) * HOP)
+            victim = rng.choice(list(sessions))
+            fault = rng.choice((relay.Cancel, relay.Terminate, relay.Disconnect))
+            sessions[victim].server.send(fault(sessions[victim].pid))
+            if round == 12:
+                cluster.request_split("s1")
+            if fault is relay.Disconnect:
+                del sessions[victim]
+                allowed_counts[victim] = (0, 1)
+            while sessions:
+                cluster.run_until(lambda waiting=sessions: any(each.has_answered for each in waiting.values()))
+                number = next(number for number, session in sessions.items() if session.has_answered)
+                session = sessions.pop(number)
+                allowed_counts[number] = (int(_has_committed(session.answers())),)
+                session.server.send(relay.Disconnect(session.pid))
+        checker = servers[0].connect()
+        logged = checker.run("TABLE log")[:-1]
+        assert {number for number, allowed in allowed_counts.items() if logged.count([number]) not in allowed} == set()
+        assert len(logged) > 15
+        assert checker.run("SELECT sum(n) FROM (SELECT n FROM t FOR UPDATE) locked") == only(0)
+
+
+def _has_committed(answers: list[str]) -> bool:
+    assert {each for each in answers if each[0].isdigit()} <= {"40001", "40P01", "57014", "57P01"}
+    return ("COMMIT" if answers[0] == "BEGIN" else "INSERT 0 1") in answers
