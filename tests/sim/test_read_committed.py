@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
 from nodes.gateway.execution import isolation
+from nodes.gateway.execution.shard_reads import ShardReads
 from tests.sim.family import ADD, SUM, Family
 from tests.sim.workloads.read_committed import ReadCommittedWorkload
 from tests.support.tiers import long
@@ -20,6 +22,16 @@ def stage() -> Iterator[Family]:
     stage = Family()
     with closing(stage.simulation.cluster):
         yield stage
+
+
+def test_a_search_fetches_only_its_rows_although_its_condition_can_fail(stage: Family) -> None:
+    stage.rows("INSERT INTO t SELECT n, n, 0 FROM generate_series(100, 399) n")
+    (txn,) = stage.transactions(1)
+    with patch.object(ShardReads, "accesses", autospec=True, side_effect=ShardReads.accesses) as finished:
+        assert len(txn.rows("UPDATE t SET code = -id WHERE id % 100 <> 0 AND 99 / (id % 100) = 9 RETURNING id")) == 6
+    assert finished.call_args.args[0].row_count == 6
+    txn.commit()
+    assert stage.query("DELETE FROM t WHERE 1 / (id - 399) = 7").info.sqlstate == "22012"
 
 
 def test_a_search_does_not_wait_for_rows_that_are_not_committed(stage: Family) -> None:

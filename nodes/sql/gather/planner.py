@@ -64,6 +64,8 @@ class GatherPlanner:
             plan.top_n, plan.stream = scans.top_n(statement["planTree"]), scans.stream() if is_split else None
         elif writes == [statement["planTree"]] and self._is_repeatable(writes[0]["lefttree"], statement["subplans"]):
             plan.paged_scan = self._paged(writes[0], scans.drivers(writes[0]["lefttree"]))
+            if plan.scans and not plan.scans[0].conjuncts:  # or else it would fetch the whole table
+                scans.add_whole_filter(writes[0]["lefttree"])
         plan.rounds = rounds_of(plan, scans.covered)
         self._add_projections(statement["permInfos"] or [])
 

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from nodes.sql import tree
 from nodes.sql.plan import EqualityFilter, PagedScan, RangeFilter, Scan, SortKey, TopN
 from nodes.sql.pushdown import expressions
-from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, WAITS
+from nodes.sql.pushdown.planner import FOR_KEY_SHARE, FOR_NO_KEY_UPDATE, KINDS, WAITS, in_order
 from nodes.sql.schema import SKIP_LOCKED, TEXT, TableDef
 from nodes.sql.tree import Node
 from nodes.sql.values import collations, types
@@ -228,6 +228,19 @@ class ScanCollector:
                 scan.ranges.append(RangeFilter(one.compared, operator, expressions.shard_sql(bound.compared)))
         if not item.may_fail or _fails_for_all_rows(scope, part):
             scan.conjuncts.append(item.sql)
+
+    def add_whole_filter(self, node: Node) -> None:
+        """Takes the input of a write. If that is a plain scan, PostgreSQL tests each row. So the shards may do that
+        instead, even with conditions that can fail."""
+        if node[""] != "SEQSCAN" or id(node) not in self._positions:
+            return
+        number = self._positions[id(node)]
+        scan = self.scans[number]
+        scope = expressions.Scope(self.names, self._tables[number], self.parameters, node["scanrelid"])
+        with suppress(expressions.Untranslatable):
+            items = [scope.translate(part) for part in expressions.conjuncts(node["qual"])]
+            if items:
+                scan.conjuncts.append(in_order([item.sql for item in items]))
 
     # -- rule 2
 

@@ -60,6 +60,12 @@ class ConstantPool:
         return self.first + len(self.constants) - 1
 
 
+def in_order(conditions: list[str]) -> str:
+    """Returns their conjunction, which stops at the first that is not true."""
+    guards = "".join(f" WHEN {each} IS NOT 1 THEN 0" for each in conditions)
+    return f"CASE{guards} ELSE 1 END" if len(conditions) > 1 else conditions[0]
+
+
 def where(scope: Scope, node: Node | None) -> tuple[str, Equalities]:
     """Returns the SQL of a WHERE clause or "", and its equalities.
 
@@ -77,8 +83,7 @@ def where(scope: Scope, node: Node | None) -> tuple[str, Equalities]:
     safe = [item.sql for item in items if not item.may_fail]
     failing = [item.sql for item in items if item.may_fail]
     if failing:
-        guards = "".join(f" WHEN {each} IS NOT 1 THEN 0" for each in [*safe, *failing])
-        safe.append(f"CASE{guards} ELSE 1 END" if len(items) > 1 else failing[0])
+        safe.append(in_order([*safe, *failing]))
     condition = f" WHERE {joined('AND', safe)}" if safe else ""
     if len(condition) > MAX_SQL_LENGTH:
         raise Untranslatable

@@ -258,13 +258,15 @@ class MigrationWorkload:
                 found.append((each.response.ts, steps))
         return sorted(found, key=lambda each: each[0])
 
-    def _replay(self) -> dict[str, Table]:
+    def _replay(self, until_ts: float = math.inf) -> dict[str, Table]:
         for operation, steps in self._requests:
             if isinstance(operation.response, Reply):
                 for step, result in zip(steps, operation.response.results, strict=True):
                     step.rows = result.rows
         tables: dict[str, Table] = {}
         for ts, steps in self._history():
+            if ts > until_ts:
+                break
             for step in steps:
                 step.replay(tables, ts)
         return tables
@@ -289,7 +291,14 @@ class MigrationWorkload:
     def _check_end(self, txn: bytes, steps: list[Step]) -> None:
         end, is_committed = self._ends.get(txn), txn in self.model.committed
         self._check_error(end, steps)
-        if any(each.kind in DDL for each in steps):
+        has_ddl = any(each.kind in DDL for each in steps)
+        if has_ddl and isinstance(end, Reply) and not end.commit_ts:  # such as the TRUNCATE of an empty table
+            tables = self._replay(end.ts)
+            for step in steps:
+                step.replay(tables, end.ts)
+            is_true = not is_committed and tables == self._replay(end.ts)
+            require(is_true, "7 acknowledged", f"{steps} were committed as if they had changed nothing")
+        elif has_ddl:
             self.seen["committed" if is_committed else "failed to commit"] += 1
             is_true = end is None or isinstance(end, OutcomeUnknown) or isinstance(end, Reply) == is_committed
             require(is_true, "3 one decision", f"the commit of {txn.hex()} got {end!r}")
