@@ -65,6 +65,7 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     may_read_tables: bool = False  # pools test their connections with `SELECT 1`, which belongs to no shard
     reads_session_views: bool = False  # see session_views.py
     has_lasting_call: bool = False  # it calls a function of the session that no rollback undoes
+    is_malformed: bool = False  # see `Syntax`
     count: int = 0  # of its parameters
 
     def replace(self, **changes: Any) -> SqlCommand:
@@ -78,13 +79,14 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
     def size(self) -> int:
         """Returns its memory in bytes, roughly."""
         token_count = 1 + len(self.placeholders) + len(self.tokens)
-        return len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * (token_count)
+        return len(self.sql) + sum(map(getsizeof, self.literals)) + TOKEN_BYTES * token_count
 
     def with_casts(self, casts: Sequence[str]) -> SqlCommand:
         """Gives the parameters these types. "" leaves a type to PostgreSQL."""
         if not any(casts):
             return self
-        is_short = len(self.sql) + sum(map(len, casts)) <= CACHED_CHARACTERS and len(casts) < SHORT_TOKENS
+        added = max(len(casts), len(self.placeholders)) * max(map(len, casts))
+        is_short = len(self.sql) + added <= CACHED_CHARACTERS and len(casts) < SHORT_TOKENS
         if is_short and len(self.tokens) + len(self.placeholders) < SHORT_TOKENS and not self.literals:
             return _cached_casts(self, tuple(casts))
         return self._add_casts(casts)
@@ -136,20 +138,21 @@ def split(text: str, may_parse: bool = True) -> tuple[SqlCommand, ...]:
     return found
 
 
-def cached(text: str) -> tuple[SqlCommand, ...] | None:
-    """Returns what `split` would, if it is known."""
+def cached(user: int, text: str) -> tuple[SqlCommand, ...] | None:
+    """Returns what `split` would, if it is known. No user's text decides how that of another is read."""
     if len(text) > CACHED_CHARACTERS:
         return None
-    if (found := _by_text.get(text)) is not None:
+    if (found := _by_text.get((user, text))) is not None:
         return found
-    if (known := _by_shape.get(split_literals(text)[0])) is None:
+    if (known := _by_shape.get((user, split_literals(text)[0]))) is None:
         return None
     command, trailing = known
     return (msgspec.structs.replace(command, sql=text[command.start : len(text) - trailing]),)
 
 
-def remember(text: str, found: tuple[SqlCommand, ...]) -> None:
-    """Django writes values into its texts. No value changes the command of a statement that only the store reads."""
+def remember(user: int, text: str, found: tuple[SqlCommand, ...]) -> None:
+    """Django writes values into its texts. No valid value changes the command of a statement that only the store
+    reads."""
     if len(text) > CACHED_CHARACTERS:
         return
     shape = split_literals(text)[0]
@@ -158,13 +161,22 @@ def remember(text: str, found: tuple[SqlCommand, ...]) -> None:
         _by_shape.clear()
     if len(shape) + sum([2 + len(each.tokens + each.placeholders) for each in found]) >= SHORT_TOKENS:
         return
-    _by_text[text] = found
-    if len(found) == 1 and found[0].kind != DDL and not (found[0].tokens or found[0].placeholders):
-        _by_shape[shape] = found[0], len(text) - found[0].start - len(found[0].sql)
+    _by_text[user, text] = found
+    if len(found) != 1:
+        return
+    command = found[0]
+    trailing = len(text) - command.start - len(command.sql)
+    has_all_literals = command.start <= len(shape[0]) and trailing <= len(shape[-1])
+    if (
+        has_all_literals
+        and command.kind != DDL
+        and not (command.tokens or command.placeholders or command.is_malformed)
+    ):
+        _by_shape[user, shape] = command, trailing
 
 
-_by_text: dict[str, tuple[SqlCommand, ...]] = {}
-_by_shape: dict[tuple[str, ...], tuple[SqlCommand, int]] = {}  # with the number of characters after the statement
+_by_text: dict[tuple[int, str], tuple[SqlCommand, ...]] = {}
+_by_shape: dict[tuple[int, tuple[str, ...]], tuple[SqlCommand, int]] = {}  # with the length of what follows it
 
 
 def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = True) -> SqlCommand:
@@ -196,6 +208,7 @@ def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = 
         has_lasting_call=is_local and any(word.strip('"') in _LASTING_FUNCTIONS for word in words),
         count=max([int(placeholder.text[1:]) for placeholder in placeholders], default=0),
         is_concurrent=syntax.is_concurrent,
+        is_malformed=syntax.is_malformed,
         locks_rows=syntax.locks_rows,
         creates_temporary=syntax.creates_temporary,
         may_read_tables="from" in words or "table" in words,

@@ -95,7 +95,7 @@ def _timeout(text: str) -> str:
     """Returns it in the largest unit that divides it, as PostgreSQL shows it."""
     if (ms := _milliseconds(text)) > MAX_DURATION_MS:
         raise ValueError(text)
-    return next(f"{ms // size}{unit}" for unit, size in _UNITS_MS.items() if ms % size == 0) if ms else "0"
+    return next(f"{int(ms // size)}{unit}" for unit, size in _UNITS_MS.items() if ms % size == 0) if ms else "0"
 
 
 def _float_digits(text: str) -> str:

@@ -21,7 +21,6 @@ _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
 _EDGE, _QUOTE = "/*txstore*/", "$txstore$"  # pg_get_functiondef leaves out what is between any two of these
 _RECORD, _MARK = "pg_catalog.txstore_record", "IF pg_catalog.txstore_mark() THEN END IF"
 _WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
-_END = re.compile(r"\s*;")
 _TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
 _RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
 _DECLARES_TIME = re.compile(
@@ -103,9 +102,9 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
     body = _with_time_casts(body, returned_time)
     edits, statements = [], list(_statements(body))
     records = may_record and any(
-        each[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(each) for each in statements
+        each[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(each) for each, _ in statements
     )
-    for tokens in statements:
+    for tokens, semicolon in statements:
         first, whole = tokens[0].text, Token("", tokens[0].start, tokens[-1].end)
         sql = body[whole.start : whole.end]
         if first == "notify" and len(tokens) in (2, 4):
@@ -121,11 +120,14 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
         elif records and _only_executes(tokens):
             rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
             edits.append((rest, f"{_EDGE}{_RECORD}(({_EDGE}{rest.text}{_EDGE})::text); {_MARK}{_EDGE}"))
-        elif records and first in (*_REPLAYABLE, "create") and (end := _END.match(body, whole.end)):
+        elif records and first in (*_REPLAYABLE, "create"):
+            if first not in ("perform", "call"):  # PostgreSQL reports the others with a comment at their end
+                sql = body[whole.start : semicolon.start].rstrip()
             run = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
             escaped = quote_literal(run).replace("\\", "\\\\").replace("\n", "\\n")
             before = f"{_EDGE}IF {_RECORD}(E{escaped}) IS NULL THEN END IF;{_EDGE}"
-            edits.append((Token("", whole.start, end.end()), f"{before}{sql}{end[0]}{_EDGE}{_MARK};{_EDGE}"))
+            ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
+            edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
     return code_with_calls(text.StatementText(body, "").edited(edits).sql)
 
 
@@ -152,8 +154,8 @@ def _fills_table(tokens: list[Token]) -> bool:
     return words[0] == "create" and "table" in words[:3] and "as" in words
 
 
-def _statements(body: str) -> Iterator[list[Token]]:
-    """Yields the simple statements of PL/pgSQL other than assignments, without their semicolons."""
+def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
+    """Yields the simple statements of PL/pgSQL other than assignments, and their semicolons."""
     tokens = tokenize(body)
     first, end = -1, ""
     places = {token.start: at for at, token in enumerate(tokens)}
@@ -162,7 +164,7 @@ def _statements(body: str) -> Iterator[list[Token]]:
             first, end = places[token.start], _HEADS.get(token.text, ";")
         elif token.text == end:
             if end == ";" and tokens[first + 1].text not in (":", "=", ".", "["):
-                yield tokens[first : places[token.start]]
+                yield tokens[first : places[token.start]], token
             end = ""
 
 

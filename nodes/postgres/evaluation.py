@@ -47,6 +47,7 @@ from nodes.sql.gather.rows import PackedRows, Row
 from nodes.sql.plan import GatherStatement, IndexedTable, Scan
 from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef, quote
 from nodes.sql.sequences import definition_of
+from nodes.sql.text import uses_name
 from nodes.sql.values import types
 from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import Effect
@@ -57,6 +58,8 @@ from txstore.protocol.requests import Result as StatementResult
 
 MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 50_000, 5 * MAX_ROW_BYTES // 2  # more changes go through spilled.py
 SPOOL_ROWS, SPOOL_BYTES = 20_000, 4 << 20  # of a page of a spooled result
+MAX_UNSPOOLED_CELLS = 1_000_000  # a session decodes a page in one step of the event loop
+ROW_CELLS = 4  # a row by itself costs as much as this many
 _BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)
 _UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
 
@@ -122,7 +125,7 @@ class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
 
     def run(self, evaluator: Evaluator) -> GatherResult:
         plan = self.gathered.plan  # only the database for tools has stable ids, and the bodies as they were written
-        is_for_tools = plan.reads_catalogs and (self.as_text or bool(_BODY_COLUMNS.search(plan.sql)))
+        is_for_tools = plan.reads_catalogs and (self.as_text or uses_name(plan.sql, _BODY_COLUMNS))
         session = self.gathered.session
         with process.in_database_of(self.user, session, self.layer) if is_for_tools else nullcontext():
             return with_database(
@@ -395,7 +398,7 @@ class Evaluation:
     def _bodies_sql(self) -> str:
         """Shows a query the bodies of routines as they were written."""
         database = self._database
-        if not database.entries.has_code or not any(map(_BODY_COLUMNS.search, self._texts())):
+        if not database.entries.has_code or not any(uses_name(sql, _BODY_COLUMNS) for sql in self._texts()):
             return ""
         entries = {id: database.entry_of(id) for id, obj in database.objects().items() if obj.kind in ROUTINES}
         bodies = {id: body for id, entry in entries.items() if entry and (body := written_body(entry.script))}
@@ -458,9 +461,12 @@ class Evaluation:
                 raise self._too_large()
         yield page, False
 
+    @property
+    def _could_spool(self) -> bool:
+        return self._work.gathered.may_spool and self._work.spool is None
+
     def _too_large(self) -> TooLarge:
-        could_spool = self._work.gathered.may_spool and self._work.spool is None
-        return overflow(str(result_too_large())) if could_spool else result_too_large()
+        return overflow(str(result_too_large())) if self._could_spool else result_too_large()
 
     def _encode(self, returned: Cells, count: int, next_page: int) -> GatherResult:
         work = self._work
@@ -476,6 +482,8 @@ class Evaluation:
             for row in returned
         ]
         result.row_count += count
+        if self._could_spool and len(result.rows) * (ROW_CELLS + len(kinds)) > MAX_UNSPOOLED_CELLS:
+            raise self._too_large()
         if self._plan.reads_catalogs:
             result.notices = [_left_out_notice(self._database, name) for name in self._database.broken][:MAX_WARNINGS]
         if work.spool is not None and next_page:

@@ -152,7 +152,7 @@ class ReplayRecorder(Recorder):
 
     def _on_plan(self, tree: str, stack: str) -> None:
         record = self._innermost(stack)
-        if not self._has_rows and ") WHERE pk." in stack and record.sql.lstrip()[:5].lower() == "alter":
+        if not self._has_rows and ") WHERE pk." in stack and words_of(record.sql).startswith("alter "):
             return  # the replay validates the new foreign key
         super()._on_plan(tree, stack)
         record.functions |= functions_in(tree)

@@ -21,11 +21,10 @@ from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
 
 _RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
 _RELATIVE_TIME_VALUE = re.compile(rb"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
-_CONVERTS_TEXTS = re.compile("_to_record|populate_record|xmltable", re.I)
-_TESTS_TEXTS = re.compile(r"(pg_input_\w+|_record_valid|json_(value|query|table))\s*\(", re.I)
+_CONVERTS_TEXTS = re.compile(r"(jsonb?_to_|(jsonb?_)?populate_)record\w*|xmltable", re.I)
+_TESTS_TEXTS = re.compile(r"pg_input_\w+|jsonb_populate_record_valid|json_(value|query|table)", re.I)
 _ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
-_BARE_PARAMETER = re.compile(r"\$\d+(?=\s*\))")
-_TIME_CAST = re.compile(r"\s*::\s*(date|time(stamp)?(tz)?)\b", re.I)
+_TIME_CASTS = [["::", type] for type in ("date", "time", "timetz", "timestamp", "timestamptz")]
 _TYPE_ID = re.compile(TYPE_BY_ID + "([0-9]{10})")
 
 _QUOTED_NAME = ('"', 'u&"', 'U&"')
@@ -77,8 +76,12 @@ def with_type_names(entries: Catalog, stmt: text.StatementText) -> text.Statemen
 def code_with_calls(code: str) -> str:
     """Also turns `'now'::date` and the like into casts of texts, which use our clock."""
     tokens = tokenize(code) if _RELATIVE_TIMES.search(code) else []
-    words = [each for each in tokens if each.text[0] == "'" and _RELATIVE_TIMES.fullmatch(each.text[1:-1])]
-    edits = [(each, f"{each.text}::text") for each in words if _TIME_CAST.match(code, each.end)]
+    edits = [
+        (token, f"{token.text}::text")
+        for at, token in enumerate(tokens)
+        if token.text[0] == "'" and _RELATIVE_TIMES.fullmatch(token.text[1:-1])
+        if [following.text for following in tokens[at + 1 : at + 3]] in _TIME_CASTS
+    ]
     if calls := _calls(code):
         tokens = tokenize(code)
         positions = {token.start: at for at, token in enumerate(tokens)}
@@ -130,14 +133,14 @@ def mentions_relative_time(sql: str) -> bool:
 def may_read_relative_times(texts: list[str], data: Iterable[bytes], runs_code: bool) -> bool:
     """Returns whether a statement may convert 'now' and the like without a cast.
     `texts` are its own and those of its routines. `data` has its parameters and its rows."""
-    if not (runs_code or _CONVERTS_TEXTS.search(texts[0])):
+    if not (runs_code or text.uses_name(texts[0], _CONVERTS_TEXTS)):
         return False
     return any(map(_RELATIVE_TIME_VALUE.search, chain(map(str.encode, texts), data)))
 
 
 def needs_soft_errors(sql: str) -> bool:
     """Returns whether it may try a conversion without raising its error, which only built-in input functions allow."""
-    return _TESTS_TEXTS.search(sql) is not None
+    return text.uses_name(sql, _TESTS_TEXTS, followed_by="(")
 
 
 def mentions_keywords(sql: str) -> bool:
@@ -230,18 +233,17 @@ def time_parameter(connection: PostgresConnection, type: str, value: str) -> str
 
 def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> list[tuple[Token, str]]:
     """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup/ adds `date(text)`."""
-    edits = []
+    starts = set()
     for node in tree.walk(query):
         if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":
             (argument,) = node["args"]
-            at = (
-                len(sql.encode()[: max(0, int(argument["location"]))].decode())
-                if argument.get("paramtype") == _TEXT
-                else 0
-            )
-            if bare := _BARE_PARAMETER.match(sql, at):
-                edits.append((Token(bare[0], at, bare.end()), f"{bare[0]}::timestamptz"))
-    return list(dict.fromkeys(edits))
+            if argument.get("paramtype") == _TEXT:
+                starts.add(len(sql.encode()[: max(0, int(argument["location"]))].decode()))
+    return [
+        (token, f"{token.text}::timestamptz")
+        for token, following in pairwise(tokenize(sql) if starts else ())
+        if token.start in starts and following.text == ")"
+    ]
 
 
 def _strings(sql: str) -> list[Token]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from txstore.protocol.lexer import is_number, scan
+from txstore.protocol.lexer import is_number, is_string, scan
 
 MAX_CHARACTERS = 1_000
 LIST = re.compile(r"\?(?> ?, ?-?\?)++")
@@ -18,7 +18,7 @@ def normalized(sql: str) -> str:
     for token in scan(sql):
         if token.start > end:
             pieces.append(" ")
-        is_value = is_number(token.text) or token.text.startswith(("'", "e'", "E'", "$"))
+        is_value = is_number(token.text) or is_string(token.text)
         pieces.append("?" if is_value else sql[token.start : token.end])
         end = token.end
     text = "".join(pieces)

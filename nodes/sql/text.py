@@ -24,6 +24,7 @@ QUERY = "query"
 CONSTRAINTS = "constraints"
 LOCK_TABLE = "lock"
 
+CODE_DEPTH = 2  # a body is a string, and dynamic SQL is a string in that
 _WORD = re.compile(r"[\w$\x80-\U0010ffff]++")
 _QUOTED_NAME = re.compile(r'"((?:[^"]|"")++)"?')
 _ELEMENT_QUOTING = re.compile(r'\\(.)|"', re.S)  # within the text of an array or a record
@@ -108,6 +109,28 @@ def identifiers_in(sql: str) -> set[str]:
             paths = spelling.strip().split(".")[-2:]  # within a string, even a name such as a-b needs no quotes
             names.update(_quoted_names(spelling), map(name, filter(None, [*_WORD.findall(spelling), *paths])))
     return names | {each[1:] for each in names if each.startswith("_")}  # `_x` is the array of the type x
+
+
+def uses_name(sql: str, names: re.Pattern[str], followed_by: str = "") -> bool:
+    """Returns whether a statement or a definition has one of these names. Comments do not count, and strings only
+    within code, which may execute them."""
+    if not names.search(sql):
+        return False
+    tokens = tokenize(sql)
+    has_code = bool(tokens) and tokens[0].text in ("do", "create")
+    words = _words_with_code(sql, tokens, CODE_DEPTH if has_code else 0)
+    return any(
+        names.fullmatch(word.strip('"')) and following.startswith(followed_by)
+        for word, following in pairwise([*words, ""])
+    )
+
+
+def _words_with_code(sql: str, tokens: list[Token], depth: int) -> list[str]:
+    words = [token.text for token in tokens]
+    for parts in quoted_parts(tokens) if depth else ():
+        code = value_of(sql, parts)[1]
+        words += _words_with_code(code, tokenize(code), depth - 1)
+    return words
 
 
 def _quoted_names(sql: str) -> list[str]:

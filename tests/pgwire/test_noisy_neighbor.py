@@ -22,6 +22,7 @@ LONG = f"SELECT /* \U0001f600 {chr(1) * 900_000} */ 1"
 FLOODS = {
     "skipped messages": execute("none") + framed(b"d") * 500_000 + SYNC,
     "a binary result": parse(ARRAY) + bind(results=(1,)) + execute() + SYNC,
+    "empty rows": query("DECLARE c CURSOR WITH HOLD FOR SELECT FROM generate_series(1, 2000000); FETCH 1 FROM c"),
     "a binary COPY": query(f"COPY ({ARRAY}) TO STDOUT (FORMAT binary)"),
     "many parameters": (parse("SELECT $65535") + bind(*[None] * 65_535)) * 10 + SYNC,
     **{

@@ -1,4 +1,4 @@
-"""The SQL server reads a text by its tokens, and gives texts that differ only in their values the same command."""
+"""A session reads a text by its tokens, and gives texts that differ only in their values the same command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.pgwire.sessions import differences
 from txstore.errors import BadRequest
 
 PIECES = (
-    " ", " ", ";", ",", "-", ".", "e", "a", '"', "'", "$", "$a$", "--", "\n", "/*", "*/", "\\", "(", ")", " into ",
+    " ", " ", ";", ",", "-", ".", "e", ":", "a", '"', "'", "$", "$a$", "--", "\n", "/*", "*/", "\\", "(", ")", " into ",
     " for update", " returning ", "{}", "{}", "{}", " {} ",
 )  # fmt: skip
 VALUES = (
@@ -41,8 +41,30 @@ def test_a_cached_shape_gives_the_command_that_scanning_would() -> None:
         for _ in range(4):
             text = template.format(*rng.choices(VALUES, k=7))
             with suppress(BadRequest):  # the number of a parameter is too high
-                assert commands.cached(text) in (None, commands.split(text)), text
-                commands.remember(text, commands.split(text))
+                assert commands.cached(1, text) in (None, commands.split(text)), text
+                commands.remember(1, text, commands.split(text))
+
+
+@pytest.mark.parametrize(
+    ("template", "values"),
+    [
+        ("UPDATE t SET a = a[1:{}] WHERE id = {}", (r"e'\''", "'--xxxxxxxxxx'")),
+        ("WITH y AS (SELECT {}) UPDATE t SET n = {}", ("1", r"E'\xff'")),
+    ],
+)
+def test_no_value_changes_how_later_texts_of_its_shape_are_read(template: str, values: tuple[str, str]) -> None:
+    hostile = template.format(*values)
+    later = template.format(2, 5)
+    commands.remember(1, hostile, commands.split(hostile))
+    assert commands.split(hostile)[0].sql == hostile
+    assert commands.cached(1, later) in (None, commands.split(later))
+    assert commands.cached(2, later) is None
+
+
+def test_a_statement_that_its_casts_make_long_is_not_cached() -> None:
+    (command,) = commands.split("SELECT " + ", ".join(["$1"] * 90))
+    assert command.with_casts(["int"]) is command.with_casts(["int"])
+    assert command.with_casts(["x" * 9_000]) is not command.with_casts(["x" * 9_000])
 
 
 @pytest.mark.parametrize("column", ["jpg_url", "long_description", "'pg_class'"])
@@ -77,5 +99,17 @@ def test_names_comments_and_strings_do_not_change_what_ddl_is(server, database):
         ALTER TABLE pets VALIDATE /* at last */ CONSTRAINT kept -- fails
         ALTER TABLE pets ADD number serial, ADD note text DEFAULT 'set default using'
         TABLE pets
+    """
+    assert not differences(server, database, script)
+
+
+def test_comments_and_strings_do_not_change_how_code_runs(server, database):
+    script = """
+        CREATE FUNCTION today() RETURNS date LANGUAGE plpgsql AS $$ BEGIN RETURN 'now' /* ! */ ::date + 0; END $$
+        SELECT today() = current_date, 'prosrc' /* prosrc */ AS word
+        SELECT today() IS NULL, pg_input_is_valid /* ! */ ('never', 'date'), 'now'
+        CREATE TABLE noted (id int)
+        DO $$ BEGIN DROP FUNCTION today; INSERT INTO noted VALUES (1) /* ! */ ; END $$
+        TABLE noted
     """
     assert not differences(server, database, script)

@@ -10,19 +10,21 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.manager import SILENT_MS
 from nodes.gateway.sessions.store.runner import SessionRunner
+from nodes.sql.privileges import ROLES_ENTRY
 from tests.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
 from tests.sim.sql_sessions import SimServer, SimSession
-from txstore.protocol import ids, relay
+from txstore.protocol import relay
 
 SETUP = (
     roles_sql(),
     "CREATE TABLE t (id int PRIMARY KEY, code int UNIQUE, n int)",
     "INSERT INTO t SELECT id, id, 0 FROM generate_series(1, 8) id",
-    "GRANT ALL ON t TO app",
+    "GRANT ALL ON t TO staff",
 )
 BY_KEY = "SELECT n FROM t WHERE id = 1"
 BY_INDEX = "SELECT n FROM t WHERE code = 1"
@@ -74,21 +76,16 @@ def test_a_known_read_keeps_to_the_snapshot_of_its_block(sql: str) -> None:
 
 
 @reads
-@pytest.mark.parametrize(
-    ("change", "error"), [("REVOKE ALL ON t FROM app", "42501"), ("ALTER TABLE t DROP n", "42703")]
-)
-def test_a_known_read_obeys_a_change_that_its_node_has_missed(sql: str, change: str, error: str) -> None:
+@pytest.mark.parametrize("change", ["membership", "REVOKE ALL ON t FROM staff", "ALTER TABLE t DROP n"])
+def test_a_known_read_obeys_a_change_that_its_node_has_missed(sql: str, change: str) -> None:
     with two_sessions() as (cluster, _, reader):
         assert on_short_path(reader, sql) == only(0)
-        gateway = reader.server.driver.gateway
-        version = gateway.catalog.version
-        cluster.network_faults.cut_logs |= {(1, 2, ids.group_code("s0"))}
-        Client(cluster, 1).rounds(change)
-        assert gateway.catalog.version == version
-        reader.send(sql)
-        cluster.run(10 * MS)
-        cluster.network_faults.cut_logs.clear()
-        assert reader.answers() == [error]
+        reader.run("SET statement_timeout = 1000")
+        cluster.isolate(2, "s0")
+        admin = Client(cluster, 1)
+        leave_staff = roles_sql(admin.driver.catalog.table(ROLES_ENTRY).version, is_member=False)
+        admin.rounds(leave_staff if change == "membership" else change)
+        assert reader.run(sql) == ["57014"], "it waits for the new catalog"
 
 
 @reads
@@ -166,7 +163,17 @@ def test_the_locks_of_a_lost_sql_server_end(is_closed: bool) -> None:
         assert SimServer(cluster, 3).connect().run(take) == only(0)
 
 
-# -- slow clients
+# -- slow and greedy clients
+
+
+def test_the_settings_that_savepoints_keep_count_for_their_user() -> None:
+    with two_sessions() as (_, session, _), patch.object(users, "MAX_USER_MEMORY_BYTES", 1 << 20):
+        for end in ("ROLLBACK", "COMMIT", "ROLLBACK"):
+            session.run("BEGIN")
+            change = "SELECT length(set_config('a.b', repeat('x', 30000 + {}), false)); SAVEPOINT s"
+            answers = [session.run(change.format(n))[-1] for n in range(40)]
+            assert 25 < answers.count("SAVEPOINT") < 35
+            assert session.run(end) == ["ROLLBACK"]
 
 
 def test_a_client_that_does_not_read_gets_only_one_window() -> None:

@@ -10,7 +10,7 @@ from txstore.protocol.classifier import is_dml, is_transaction_boundary, is_trun
 
 REFUSED = {
     "CREATE OR REPLACE RULE": "r AS ON DELETE TO t DO (SELECT 1; SELECT 2)",
-    "CREATE EVENT TRIGGER": "t",
+    "CREATE EVENT TRIGGER": "t ON sql_drop EXECUTE FUNCTION f()",
     "CREATE OPERATOR": "+ (FUNCTION = f)",
     "DROP TEXT SEARCH PARSER": "d",
     "ALTER TYPE … ADD ATTRIBUTE": "a int",

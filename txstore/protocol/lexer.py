@@ -24,7 +24,7 @@ _DOLLAR_STRING = rf"(?P<tag>{_DOLLAR_TAG}).*?(?:(?P=tag)|\Z)"
 _NUMBER = r"(?:[0-9]++(?:\.(?!\.)[0-9]*+)?|(?<!\.)\.[0-9]++)(?:[eE][-+]?[0-9]++)?(?![\w$])"
 _TOKEN = re.compile(
     rf"""\ ?(?:\s++|{_LINE_COMMENT}|(?P<comment>/\*)|(?P<token>{_ESCAPED_STRING}+'?|(?:{_STRING}'?)++
-    |(?:{_QUOTED_NAME}"?)++|{_DOLLAR_STRING}|::|{_NUMBER}|[:$]?\w[\w$]*+|.))""",
+    |(?:{_QUOTED_NAME}"?)++|{_DOLLAR_STRING}|::|:(?=[eE]')|{_NUMBER}|[:$]?\w[\w$]*+|.))""",
     re.S | re.X,
 )
 # No group is possessive, because Python 3.11.2 matches those wrongly. The last branch prevents backtracking.
@@ -46,8 +46,13 @@ class Token(NamedTuple):
     end: int
 
 
+def is_string(text: str) -> bool:
+    """Takes the text of a token. A parameter such as $1 counts too."""
+    return text.startswith(("'", "e'", "E'", "$"))
+
+
 def is_long_string(text: str) -> bool:
-    return len(text) > LONG_STRING and text.startswith(("'", "e'", "E'", "$"))
+    return len(text) > LONG_STRING and is_string(text)
 
 
 def tokenize(sql: str, max_length: int = 0) -> list[Token]:
@@ -94,7 +99,7 @@ def split_literals(sql: str) -> tuple[tuple[str, ...], tuple[str, ...]]:
 
 def words_of(sql: str) -> str:
     """Returns the tokens with one space between them. Each string is empty, so nothing in it looks like a keyword."""
-    return " ".join(["''" if text.startswith(("'", "e'", "E'", "$")) else text for text, _, _ in scan(sql)])
+    return " ".join(["''" if is_string(text) else text for text, _, _ in scan(sql)])
 
 
 def is_number(text: str) -> bool:

@@ -236,7 +236,7 @@ class SqlSession:
         return await self.transactions.interrupts.wait(converted, converted.cancel)
 
     async def split(self, text: str) -> tuple[SqlCommand, ...]:
-        if (known := commands.cached(text)) is not None:
+        if (known := commands.cached(self.user.account.id, text)) is not None:
             return known
         found: tuple[SqlCommand, ...] | None = None
         if len(text) < MAX_COMPUTED and text.count(";") < MAX_SPLIT_COMMANDS:
@@ -244,7 +244,7 @@ class SqlSession:
                 found = commands.split(text, may_parse=False)
         if found is None:
             found = tuple(await self._in_worker(SplitQuery(text)))
-        commands.remember(text, found)
+        commands.remember(self.user.account.id, text, found)
         return found
 
     async def query_within(self, tokens: TokenStream, start: int, end: int) -> SqlCommand:

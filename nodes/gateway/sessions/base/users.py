@@ -75,7 +75,9 @@ class UserState:
         """Raises TooManyRequests unless the user may hold this much more memory."""
         if self.memory_bytes + size > MAX_USER_MEMORY_BYTES:
             limit_mib = MAX_USER_MEMORY_BYTES >> 20
-            message = f"this user's prepared statements, cursors and unread results have over {limit_mib} MiB"
+            message = (
+                f"this user's prepared statements, cursors, savepoints and unread results have over {limit_mib} MiB"
+            )
             raise TooManyRequests(f"{message}: close some, or read many rows in a READ ONLY transaction")
         if self.memory_bytes + size > GUARANTEED_BYTES and self._node_memory() + size > MAX_NODE_MEMORY_BYTES:
             message = f"the sessions of this node hold {MAX_NODE_MEMORY_BYTES >> 20} MiB, which is the limit"

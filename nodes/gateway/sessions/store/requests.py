@@ -58,7 +58,8 @@ class Requester:
                 raise
             failure = error
         else:
-            reply.results = decoded(reply.results)
+            unchecked: Any = reply  # its results may still be encoded, which compiled code would refuse
+            reply.results = decoded(unchecked.results)
             return reply
         return await self.resolve(one_shot.id, failure)
 

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from sys import getsizeof
 from typing import Any, NamedTuple
 
 import msgspec
@@ -44,6 +45,7 @@ from txstore.protocol.requests import (
 )
 
 MAX_SAVEPOINTS = 1_000
+SAVEPOINT_BYTES = 1_000  # without its settings
 # A shard gives up a statement's wait for a lock this long after its client was told of the timeout.
 LOCK_WAIT_GRACE_MS = 200
 COMMIT_COMMAND = SqlCommand("", 0, WRITE, "COMMIT")  # stands for the statements that a commit adds
@@ -66,6 +68,7 @@ class Savepoint:
     name: str
     settings: SavedSettings
     notify_actions: int
+    memory: object  # counts for the user while it exists
     number: int = -1
     created_at: int = field(default_factory=time.monotonic_ns)
 
@@ -386,7 +389,14 @@ class Transactions(RequestOwner):
         block = self._explicit("SAVEPOINT")
         if len(block.savepoints) >= MAX_SAVEPOINTS:
             raise TooLarge(f"a transaction has at most {MAX_SAVEPOINTS} savepoints: release some")
-        block.savepoints.append(Savepoint(name, self.settings.saved(), len(block.notify_actions)))
+        settings = block.savepoints[-1].settings if block.savepoints else block.settings
+        size = SAVEPOINT_BYTES
+        if settings != self.settings.saved():
+            settings = self.settings.saved()
+            size += sum([getsizeof(part) + sum(map(getsizeof, [*part, *part.values()])) for part in settings])
+        self.user.check_memory_limit(size)
+        memory = self.user.hold_while_referenced(size)
+        block.savepoints.append(Savepoint(name, settings, len(block.notify_actions), memory))
 
     def release(self, name: str) -> None:
         block = self._explicit("RELEASE SAVEPOINT")
