@@ -800,7 +800,7 @@ class Leader(Role):
 
     __slots__ = (
         "_timeout_now_at", "_heartbeat_due", "_transfer_deadline", "_transfer_to", "_voting", "noop_slot", "peers",
-        "reads",
+        "reads", "_quickest",
     )  # fmt: skip
 
     def __init__(self, replica: RaftReplica) -> None:
@@ -819,6 +819,7 @@ class Leader(Role):
         self._heartbeat_due = True
         self._transfer_to: int | None = None
         self._transfer_deadline = self._timeout_now_at = replica.now
+        self._quickest: list[int] = []  # the voters that have answered a read's round in this tick, in that order
         self.on_members()
 
     def on_members(self) -> None:
@@ -830,6 +831,7 @@ class Leader(Role):
             for peer in members.others(replica.me)
         }
         self._voting = [self.peers[peer] for peer in members.voters if peer != replica.me]
+        self._ask_all_voters()
 
     def receive(self, sender: int, message: Any) -> None:
         if sender in self.peers:  # messages from former members are ignored
@@ -900,6 +902,7 @@ class Leader(Role):
             self.replica.become_follower(self.replica.term, None)
             return
         self._heartbeat_due |= timing.is_heartbeat_tick(now)
+        self._ask_all_voters()
         if self._transfer_to is not None:
             if now >= self._transfer_deadline:
                 self.replica.become_candidate(transfer=True)
@@ -928,6 +931,7 @@ class Leader(Role):
         if progress is not None:
             progress.probe(progress.match_slot + 1)
             self._clamp_next_slot(progress)
+            self._ask_all_voters()
 
     def on_appended(self, sender: int, message: Appended) -> None:
         progress = self.peers[sender]
@@ -955,6 +959,9 @@ class Leader(Role):
     def on_heartbeat_reply(self, sender: int, message: HeartbeatReply) -> None:
         progress = self.peers[sender]
         progress.last_contact = self.replica.now
+        is_prompt = progress.round < message.round == self.reads.round
+        if is_prompt and sender not in self._quickest and sender in self.replica.members.voters:
+            self._quickest.append(sender)
         progress.round = max(progress.round, message.round)
         progress.deliverable_slot = message.deliverable_slot
         self.replica.record_clock(sender, message.clock_ms)
@@ -993,12 +1000,21 @@ class Leader(Role):
         rounds = [progress.round for progress in self._voting]
         return self.replica.majority_of([self.reads.round, *rounds])
 
+    def _ask_all_voters(self) -> None:
+        """Forgets the quickest voters, and repeats a round that they have not answered."""
+        if self._quickest:
+            self._quickest = []
+            self._heartbeat_due |= self._acked_round() < self.reads.round
+
     def _send_heartbeats(self) -> None:
-        """A read's round leaves out the learners for which it has no news, because `s0` has one on nearly all nodes."""
+        """A read's round goes to the peers for which it has news, and to the voters. After the first round of a tick it
+        is *thrifty*: it asks only the quickest majority, as in Egalitarian Paxos (Moraru et al. 2013)."""
         replica = self.replica
+        needed = replica.members.quorum - 1
+        asked = self._quickest[:needed] if len(self._quickest) >= needed else list(replica.members.voters)
         for peer, progress in self.peers.items():
             commit = min(replica.commit_index, progress.match_slot)
-            if self._heartbeat_due or peer in replica.members.voters or progress.deliverable_slot < commit:
+            if self._heartbeat_due or peer in asked or progress.deliverable_slot < commit:
                 replica.outbox.sends.append((peer, Heartbeat(replica.term, commit, self.reads.round)))
         self._heartbeat_due = False
 
