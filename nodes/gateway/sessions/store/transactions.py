@@ -68,7 +68,7 @@ class Savepoint:
     name: str
     settings: SavedSettings
     notify_actions: int
-    memory: object  # counts for the user while it exists
+    memory: Any  # counts for the user while it exists
     number: int = -1
     created_at: int = field(default_factory=time.monotonic_ns)
 
