@@ -890,7 +890,7 @@ class Driver:
         self.router.tick()
         self.gossip.tick()
         self.gateway.tick()
-        self.sessions.tick()
+        self.sessions.tick(is_leaving=self.node in self.placement.membership.leaving)
         self.placement.tick()
         self.mover.tick()
         self.reporter.tick()

@@ -279,6 +279,8 @@ class Node:
     def _on_removed(self) -> None:
         self.config.removed_file.touch()
         log.critical("n%d %s", self.node_id, REMOVED)
+        if self.driver is not None:
+            self.driver.sessions.stop()
         self._loop.call_later(TICK_MS / 1000, self._end, EXIT_NOT_A_MEMBER)
 
     def _on_rebuilt(self) -> None:

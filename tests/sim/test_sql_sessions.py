@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.core.membership import REMOVE, MembershipCommand
 from nodes.gateway.sessions.base import users
 from nodes.gateway.sessions.manager import SILENT_MS
 from nodes.gateway.sessions.store.runner import SessionRunner
@@ -17,6 +18,7 @@ from nodes.sql.privileges import ROLES_ENTRY
 from tests.pgwire.raw import SYNC, bind, describe, execute, parse
 from tests.sim.env.timeline import MS, SECOND
 from tests.sim.lockstep import HOP, Client, LockstepCluster, lockstep, roles_sql
+from tests.sim.orders import Operator
 from tests.sim.sql_sessions import SimServer, SimSession
 from txstore.protocol import relay
 
@@ -161,6 +163,19 @@ def test_the_locks_of_a_lost_sql_server_end(is_closed: bool) -> None:
         cluster.run(SECOND + (0 if is_closed else SILENT_MS * MS))
         take = "SELECT n FROM t WHERE id = 1 AND (SELECT pg_try_advisory_lock(1)) FOR UPDATE NOWAIT"
         assert SimServer(cluster, 3).connect().run(take) == only(0)
+
+
+def test_a_leaving_node_ends_its_sessions_between_their_transactions() -> None:
+    with lockstep(*SETUP, nodes=4) as cluster:
+        server = SimServer(cluster, 4)
+        idle = server.connect()
+        busy = server.connect()
+        busy.run(f"BEGIN; {ADD}")
+        Operator(cluster).order(MembershipCommand(REMOVE, 4))
+        cluster.run(2 * SECOND)
+        assert idle.answers() == ["57P01"]
+        assert busy.run(ADD, "COMMIT", ADD) == ["UPDATE 1", "COMMIT", "57P01"]
+        assert SimServer(cluster, 1).connect().run(BY_KEY) == only(2)
 
 
 # -- slow and greedy clients

@@ -132,8 +132,7 @@ class ProtocolHandler:
         self._has_declined = False
         self._channel.send(_IDLE if block is None else _FAILED if block.is_failed else _IN_BLOCK)
         await self._channel.flush()
-        self._session.retries.release()
-        self._session.timeouts.on_idle(block is not None)
+        self._session.on_answered()
 
     def _begins_transaction(self) -> bool:
         """Call it once for each Query or Execute. Only the first of a transaction can run again after a conflict."""

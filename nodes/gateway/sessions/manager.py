@@ -53,6 +53,7 @@ class SessionManager:
         self._scheduler = Scheduler(gateway.host.env, self._flush)
         self._hub = NotificationHub(Requester(gateway, RunQueue(self._scheduler), 0))
         self._is_stopping = False
+        self._is_leaving = False
 
     def receive(self, connection: object, items: list[Any], send_batch: SendBatch) -> None:
         """Takes a batch of `relay.ToNode`. No session runs within this call."""
@@ -72,7 +73,10 @@ class SessionManager:
         if (server := self._by_connection.pop(connection, None)) is not None:
             self._drop(server)
 
-    def tick(self) -> None:
+    def tick(self, is_leaving: bool) -> None:
+        if is_leaving and not self._is_leaving:
+            self._drain()
+        self._is_leaving = is_leaving
         silent_ticks = max(SILENT_MS, self._host.constants.interactive_idle_ms) // TICK_MS
         for server in list(self._servers.values()):
             if self._host.now - server.heard_at <= silent_ticks:
@@ -90,6 +94,13 @@ class SessionManager:
         for server in self._servers.values():
             self._on_heartbeat(server)
             self._terminate(server, f"terminating connection because n{self._host.node} stops")
+
+    def _drain(self) -> None:
+        """Later sessions stay until the node ends, because their SQL server knows no other."""
+        for server in self._servers.values():
+            self._on_heartbeat(server)  # its batch tells the server of the new members
+            for session in server.sessions.values():
+                session.terminate_when_idle(f"terminating connection because n{self._host.node} leaves the cluster")
 
     # -- links
 

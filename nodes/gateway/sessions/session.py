@@ -70,6 +70,7 @@ class SqlSession:
         self._changed_at_ms = user.tasks.scheduler.now_ms
         self._is_active = False
         self._current_sql = ""
+        self._drain_reason = ""
 
     def start(self, database: DatabaseInfo, settings: dict[str, str]) -> None:
         """Applies the defaults and the client's `settings`. As in PostgreSQL, a default of the database that is not
@@ -166,6 +167,19 @@ class SqlSession:
         message = f"{reason}; the connection ends, and the outcome of a commit that has got no answer is unknown"
         self.channel.request_termination(messages.error_response(FatalError(message, sqlstate).fields))
         self.transactions.interrupts.abandon()
+
+    def terminate_when_idle(self, reason: str) -> None:
+        """Ends the connection between two transactions."""
+        self._drain_reason = reason
+        if not self._is_active and self.transactions.block is None and self.channel.is_writable:
+            self.terminate(reason)
+
+    def on_answered(self) -> None:
+        """Call it when ReadyForQuery has left."""
+        self.retries.release()
+        self.timeouts.on_idle(self.transactions.block is not None)
+        if self._drain_reason and self.transactions.block is None:
+            self.terminate(self._drain_reason)
 
     async def message(self) -> tuple[bytes, bytes]:
         """Returns the client's next message. A long one counts against the user's memory until the next call."""
