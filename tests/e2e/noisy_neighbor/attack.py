@@ -18,7 +18,11 @@ if TYPE_CHECKING:
     from tests.e2e.noisy_neighbor.attacker import Attacker
 
 ANONYMOUS, READER, WRITER = "anonymous", "reader", "writer"
-MODULES = ("slowloris", "public_endpoints", "node_ports", "planner", "reads", "postgres", "reports", "locks", "writes")
+MODULES = (
+    "slowloris", "public_endpoints", "node_ports", "planner", "reads", "postgres", "reports", "locks", "writes",
+    "sessions",
+)  # fmt: skip
+PASSWORD = "a password for all attackers"
 AttackFunction = Callable[["Attacker"], None]
 
 

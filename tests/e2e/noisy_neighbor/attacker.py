@@ -23,13 +23,14 @@ DEFAULT_TIMEOUT_S = 1.0  # after that an attacker hangs up
 
 @dataclass(frozen=True)
 class AttackPlan:
-    """`web` and `nodes` are ports. Sequences run in parallel, and the attacks in a sequence run in turn. `starts_at` is
-    a time of the monotonic clock, which all processes on a machine share."""
+    """`web`, `sql` and `nodes` are ports. Sequences run in parallel, and the attacks in a sequence run in turn.
+    `starts_at` is a time of the monotonic clock, which all processes on a machine share."""
 
     number: int
     role: str
     token: str
     web: int
+    sql: int
     nodes: list[int]
     sequences: list[list[str]]
     starts_at: float

@@ -102,7 +102,17 @@ def attack_plans(testbed: NoisyNeighborTestbed, attacks: Sequence[Attack]) -> li
     web = int(testbed.web.address.rpartition(":")[2])
     nodes = [int(address.rpartition(":")[2]) for address in testbed.cluster.addresses.values()]
     return [
-        AttackPlan(number, role, token, web, nodes, sequences_of(number % ANONYMOUS_CLIENTS, role, attacks), 0.0, 0.0)
+        AttackPlan(
+            number,
+            role,
+            token,
+            web,
+            testbed.sql.port,
+            nodes,
+            sequences_of(number % ANONYMOUS_CLIENTS, role, attacks),
+            0.0,
+            0.0,
+        )
         for number, (role, token) in enumerate(identities)
     ]
 

@@ -1,4 +1,4 @@
-"""Sets up a cluster with its web server, the users, and their tables.
+"""Sets up a cluster with its servers, the users, and their tables.
 
 All attackers may read `goods` and write `arena`, and `mineN` belongs to writer N. Only the other users use `accounts`.
 """
@@ -15,11 +15,12 @@ from typing import Any
 import psutil
 
 from tests.e2e.faults.soak import pss_mb
-from tests.e2e.noisy_neighbor.attack import READER, WRITER
+from tests.e2e.noisy_neighbor.attack import PASSWORD, READER, WRITER
 from tests.e2e.noisy_neighbor.bystanders import ACCOUNTS, BALANCE
 from tests.support.cluster import LocalCluster
 from tests.support.processes import descendants
 from tests.support.rest import ApiClient
+from tests.support.sql_server import SqlServer
 from tests.support.web import WebServer
 
 READERS, WRITERS, ANONYMOUS_CLIENTS = 8, 8, 16
@@ -29,12 +30,12 @@ import json
 from django.contrib.auth.models import Group, User
 from knox.models import AuthToken
 def token(name, group):
-    user = User.objects.create_user(name)
+    user = User.objects.create_user(name, password={PASSWORD!r})
     user.groups.set([Group.objects.get(name=group)])
     return AuthToken.objects.create(user)[1]
 print(json.dumps({{
-    "{READER}": [token(f"reader{{n}}", "readers") for n in range({READERS})],
-    "{WRITER}": [token(f"writer{{n}}", "writers") for n in range({WRITERS})],
+    "{READER}": [token(f"user{{n}}", "readers") for n in range({READERS})],
+    "{WRITER}": [token(f"user{{{READERS} + n}}", "writers") for n in range({WRITERS})],
     "others": [token("other-reader", "readers"), token("other-writer", "writers"), token("joiner", "readers")],
 }}))
 """
@@ -50,7 +51,8 @@ class Resources:
 class NoisyNeighborTestbed:
     """Holds everything that an attack needs. `tokens` lists the users' tokens by their rights."""
 
-    def __init__(self, cluster: LocalCluster, web: WebServer) -> None:
+    def __init__(self, cluster: LocalCluster, web: WebServer, sql: SqlServer) -> None:
+        self.sql = sql
         self.cluster, self.web = cluster, web
         self.api = ApiClient(web.address, web.token)
         self.tokens: dict[str, list[str]] = json.loads(
@@ -133,9 +135,10 @@ def running_testbed(directory: Path, **constants: int) -> Iterator[NoisyNeighbor
         cluster.start_all()
         cluster.wait_ready()
         web.start()
-        testbed = NoisyNeighborTestbed(cluster, web)
-        testbed.make_tables()
-        yield testbed
+        with SqlServer(cluster, DJANGO_SETTINGS_MODULE="txstore.settings") as sql:
+            testbed = NoisyNeighborTestbed(cluster, web, sql)
+            testbed.make_tables()
+            yield testbed
     finally:
         web.stop()
         cluster.terminate()

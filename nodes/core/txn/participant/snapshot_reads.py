@@ -95,13 +95,17 @@ class LeaderReads:
         if (message.ts or NO_TIMESTAMP) > self._last_ts:
             self.reader.refuse(message, RETIRED)
             return
-        deadline = self.host.now + max(1, message.timeout_ms // TICK_MS)
         required = [((lock.table, lock.key), MODES[lock.mode]) for f in message.fragments for lock in f.locks]
+        blockers = self._in_flight_below(required, message.ts or NO_TIMESTAMP)
+        if not blockers and not message.ts and self.host.is_confirmed_by(message.gateway, message.epoch):
+            self._read_latest(message, [])  # most reads by key have nothing to wait for
+            return
+        deadline = self.host.now + max(1, message.timeout_ms // TICK_MS)
         self._enqueue(
             (message.gateway, message.request_id),
             WaitingRead(
                 deadline,
-                self._in_flight_below(required, message.ts or NO_TIMESTAMP),
+                blockers,
                 lambda: self.reader.read(message) if message.ts else self._read_latest(message, required),
                 lambda cause: self.reader.refuse(message, cause),
                 txn=message.txn,
