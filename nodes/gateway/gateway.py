@@ -51,7 +51,7 @@ from nodes.messages import (
     LockWaited,
     SpoolRequest,
 )
-from nodes.sql.interruptions import missing_lock
+from nodes.sql.interruptions import SelectWrites, missing_lock
 from txstore.errors import (
     BadRequest,
     StoreError,
@@ -171,7 +171,8 @@ class Gateway(Services):
     def _respond(self, one_shot: OneShotRequest, result: Reply | StoreError) -> None:
         seconds = (self.host.env.clock_us() - one_shot.begun_us) / 1e6
         outcome = result.info.code if isinstance(result, StoreError) else result.state
-        if isinstance(result, Reply) or missing_lock(result.info) is None:  # otherwise it will come again
+        is_restarted = isinstance(result, SelectWrites) and not one_shot.request.read_only
+        if isinstance(result, Reply) or not (is_restarted or missing_lock(result.info)):
             if one_shot.kind != "read" or not one_shot.is_on_system_table():
                 self.host.counts.finished(one_shot.kind, outcome, seconds)
             self.statistics.record_run(one_shot.bounds, one_shot.user, seconds, isinstance(result, StoreError))

@@ -104,6 +104,10 @@ class RequestOwner(ABC):
     """An SQL session offers this to its requests."""
 
     @abstractmethod
+    def has_idempotency_key(self) -> bool:
+        """Without one, the session itself restarts a SELECT that writes."""
+
+    @abstractmethod
     def as_write(self, request: Request) -> Request:
         """Adds what the session's writes need, after a SELECT has turned out to be one."""
 
@@ -233,6 +237,8 @@ class OneShotRequest:
         if isinstance(failure, StalePlan):
             await self._gateway.statements.catch_up(failure.version, self._deadline)
         elif isinstance(failure, SelectWrites) and not request.read_only and self.kind == "read":
+            if self.owner is not None and not self.owner.has_idempotency_key():
+                return False
             self._become_write(failure)
         elif isinstance(failure, TooLarge) and needs_pages(failure, request.statements, self.bounds):
             await self._use_pages()

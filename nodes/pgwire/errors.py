@@ -40,7 +40,7 @@ def error_fields(error: errors.StoreError) -> dict[str, str]:
     fields |= {letter: str(info.detail[name]) for name, letter in _FIELDS.items() if name in info.detail}
     if info.outcome != errors.DID_NOT_HAPPEN and info.transaction:
         fields["D"] = f"The id of the transaction is {info.transaction}."
-        fields["H"] = f"Do not run it again before SELECT txstore.fate('{info.transaction}') says that it is aborted."
+        fields["H"] = f"Run it again only if SELECT txstore.fence('{info.transaction}') says that it is aborted."
         if ids.is_key(info.transaction):
             fields["H"] = "Send it again under the same idempotency key."
     elif sqlstate == QUERY_CANCELED or (info.conflict is not None and info.conflict.cause == errors.LOCK_TIMED_OUT):

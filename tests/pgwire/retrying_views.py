@@ -1,6 +1,8 @@
 """Two threads of a Django program read a row and then update it, at both levels (test_contention.py)."""
 
 import json
+import os
+import socket
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -45,6 +47,25 @@ def fail_after_the_commit() -> None:
     print(f"hook: {len(runs)} run")
 
 
+def lose_the_connection(is_at_commit: bool) -> None:
+    runs = []
+    before = sold("default")
+
+    @retrying_atomic
+    def view() -> None:
+        runs.append(1)
+        connections["default"].cursor().execute("UPDATE product SET sold = sold + 1 WHERE id = 1")
+        if len(runs) == 1:
+            with socket.socket(fileno=os.dup(connections["default"].connection.fileno())) as line:
+                line.shutdown(socket.SHUT_RDWR)
+        if not is_at_commit:
+            sold("default")
+
+    with suppress(OperationalError):
+        view()
+    assert (len(runs), sold("default") - before) == ((1, 0) if is_at_commit else (2, 1))
+
+
 if __name__ == "__main__":
     database = {name.upper(): value for name, value in json.loads(sys.argv[1]).items()}
     database |= {"ENGINE": "django.db.backends.postgresql", "NAME": "txstore"}
@@ -55,3 +76,5 @@ if __name__ == "__main__":
     for alias in databases:
         compete(alias)
     fail_after_the_commit()
+    lose_the_connection(is_at_commit=False)
+    lose_the_connection(is_at_commit=True)

@@ -116,7 +116,7 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
 
 def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None:
     fields = error_fields(OutcomeUnknown("the answer was lost", transaction="t1", retryable=True))
-    assert (fields["C"], "txstore.fate('t1')" in fields["H"]) == ("08007", True)
+    assert (fields["C"], "txstore.fence('t1')" in fields["H"]) == ("08007", True)
 
 
 def test_the_last_transaction_has_a_status_and_its_past_can_be_read(connection: Connection, table: str) -> None:

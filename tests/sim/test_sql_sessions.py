@@ -140,6 +140,50 @@ def test_a_cancel_is_not_lost_between_two_requests_of_a_statement() -> None:
             assert session.answers() == ["57014"]
 
 
+# -- the outcome of a query
+
+ONCE = """CREATE FUNCTION once(key int) RETURNS int LANGUAGE plpgsql AS $$ BEGIN
+    IF EXISTS (SELECT FROM t WHERE id = key) THEN RETURN 0; END IF;
+    INSERT INTO t VALUES (key); RETURN 1; END $$"""
+SET_KEY = "SET txstore.idempotency_key = '0197a0b1-0000-7000-8000-0000000000ff'"
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        [parse("SELECT once(9), point(1, 2)"), bind(results=(1,)), execute(), SYNC],
+        [parse("SELECT once(9)"), bind(results=(0, 0, 0)), execute(), SYNC],
+        ["SET client_encoding = latin1", "SELECT once(9), chr(8364)"],
+        ["COPY (SELECT once(9), point(1, 2)) TO STDOUT (FORMAT binary)"],
+    ],
+    ids=["binary", "formats", "encoding", "copy"],
+)
+def test_a_select_that_writes_does_not_hide_its_commit_behind_an_error(messages: list[bytes | str]) -> None:
+    with two_sessions() as (cluster, session, other):
+        Client(cluster, 1).rounds(ONCE)
+        assert session.run(*messages)[-1] in ("0A000", "08P01", "22P05")
+        assert other.run("SELECT count(*) FROM t") == only(8)
+        assert session.run(SET_KEY, *messages)[-1] == "08006"
+        assert other.run("SELECT count(*) FROM t") == only(9)
+
+
+def test_a_select_that_has_written_under_a_key_repeats_its_answer() -> None:
+    with two_sessions() as (cluster, *sessions):
+        Client(cluster, 1).rounds(ONCE)
+        for session in sessions:
+            assert session.run(SET_KEY, BY_KEY, "SELECT once(9)") == ["SET", *only(0), *only(1)]
+            assert session.run("SELECT once(9)") == only(0)
+
+
+@pytest.mark.parametrize("rest", [ADD, f"BEGIN; {ADD}; COMMIT"])
+def test_a_query_with_several_transactions_names_none_of_them(rest: str) -> None:
+    with two_sessions() as (cluster, session, holder):
+        holder.run(f"BEGIN; {ADD}")
+        session.send(f"BEGIN; INSERT INTO t VALUES (9); COMMIT; {rest}")
+        cluster.run(SECOND)
+        assert [bool(output.txn) for output in session.outputs] == [True, False]
+
+
 # -- the end of a session
 
 

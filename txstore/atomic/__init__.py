@@ -83,9 +83,9 @@ class distributed_snapshot(_MultiDatabaseDecorator):  # noqa: N801 (it is used a
 
 
 def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
-    """Decorates a view or a task like `atomic`, with or without a database alias. After a deadlock or a serialization
-    failure it runs the function again, for up to RETRY_TIMEOUT_S. Within another atomic block it only makes a
-    savepoint. It works with any PostgreSQL backend, and needs no settings."""
+    """Decorates a view or a task like `atomic`, with or without a database alias. After a deadlock, a serialization
+    failure or a connection that breaks before COMMIT, it runs the function again, for up to RETRY_TIMEOUT_S. Within
+    another atomic block it only makes a savepoint. It works with any PostgreSQL backend, and needs no settings."""
     if callable(using):
         return retrying_atomic()(using)
 
@@ -93,7 +93,11 @@ def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
     def begin(retry: RetryState) -> Iterator[None]:
         with transaction.atomic(using):
             transaction.on_commit(lambda: setattr(retry, "is_committed", True), using)  # a later hook may fail
-            yield
+            try:
+                yield
+            except Error:
+                retry.is_disconnected = bool(getattr(transaction.get_connection(using).connection, "broken", False))
+                raise
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         require_plain_function(function)
@@ -115,11 +119,12 @@ def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
 def _with_retries(begin: Callable[[RetryState], AbstractContextManager[None]], function: Callable[[], T]) -> T:
     retry, deadline, pause = RetryState(), time.monotonic() + RETRY_TIMEOUT_S, PAUSE_S
     while True:
+        retry.is_disconnected = False
         try:
             with begin(retry):
                 return function()
         except (Error, StoreError) as error:
-            if retry.is_committed or not _is_retryable(error) or time.monotonic() > deadline:
+            if retry.is_committed or not (retry.is_disconnected or _is_retryable(error)) or time.monotonic() > deadline:
                 raise
         time.sleep(random.uniform(0, pause))
         pause = min(2 * pause, MAX_PAUSE_S)

@@ -51,6 +51,7 @@ class RetryState:
     def __init__(self) -> None:
         self.label = new_label()
         self.is_committed = False
+        self.is_disconnected = False  # the last attempt has lost its connection before COMMIT
 
 
 class StoreBranch(Protocol):

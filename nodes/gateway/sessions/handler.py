@@ -33,7 +33,7 @@ from nodes.pgwire.messages import (
     TERMINATE,
     MessageReader,
 )
-from txstore.errors import DID_NOT_HAPPEN, NotSupported, StoreError
+from txstore.errors import DID_NOT_HAPPEN, NotSupported, ResultsLost, StoreError
 from txstore.protocol.classifier import DDL, READ, UTILITY, WRITE
 from txstore.protocol.requests import Column
 
@@ -107,9 +107,11 @@ class ProtocolHandler:
             await work
             return True
         except StoreError as error:
-            if error.info.outcome == DID_NOT_HAPPEN:
-                self._channel.check_termination()
             fields = error_fields(error)
+            if error.info.outcome == DID_NOT_HAPPEN and self._session.runner.has_used_key:
+                fields = error_fields(ResultsLost(f"the statement is committed, but its rows cannot be sent: {error}"))
+            elif error.info.outcome == DID_NOT_HAPPEN:
+                self._channel.check_termination()
             self._channel.send(messages.error_response(fields, encoding=self._session.settings.encoding))
         self._undescribed = None
         self._session.user_types.clear()

@@ -96,6 +96,8 @@ class SqlSession:
         self.gateway.statements.authorizer.assign_roles([statement], self.user.account.id)
 
     def mark_active(self, sql: str) -> None:
+        if self.channel.has_committed:
+            self.channel.announce("")
         self._is_active = True
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self._current_sql = sql[:SHOWN_CHARACTERS]
@@ -103,6 +105,7 @@ class SqlSession:
     def mark_idle(self) -> None:
         block = self.transactions.block
         self._is_active = False
+        self.runner.has_used_key = False
         self._changed_at_ms = self.user.tasks.scheduler.now_ms
         self.channel.mark_idle("" if block is None or block.txn is None else block.txn.id)
         if block is None:
@@ -151,6 +154,7 @@ class SqlSession:
 
     def start_timeouts(self) -> None:
         """Call it when a statement begins."""
+        self.runner.has_used_key = False
         self.timeouts.on_statement()
         self.transactions.interrupts.start_clock()
 
@@ -164,7 +168,9 @@ class SqlSession:
 
     def terminate(self, reason: str, sqlstate: str = "57P01") -> None:
         """Rolls back and ends the connection. The client first learns the outcome of a commit that is under way."""
-        message = f"{reason}; the connection ends, and the outcome of a commit that has got no answer is unknown"
+        unknown = "the outcome of a commit that has got no answer is unknown"
+        is_idle = not self._is_active and self.channel.is_writable
+        message = f"{reason}; the connection ends, and {'an open transaction is rolled back' if is_idle else unknown}"
         self.channel.request_termination(messages.error_response(FatalError(message, sqlstate).fields))
         self.transactions.interrupts.abandon()
 

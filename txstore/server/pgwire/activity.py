@@ -63,6 +63,7 @@ def _describe(session: Relay, state: SessionState) -> Connection:
         pid=session.pid,
         user=session.account.name,
         database=session.database,
+        node=session.link.node.node,
         address=session.address,
         is_encrypted=session.is_encrypted,
         age_ms=round((time.monotonic() - session.connected_at) * 1_000),

@@ -45,6 +45,7 @@ class Connection(msgspec.Struct, frozen=True):
     statement: str
     transaction: str
     database: str = ""
+    node: int = 0  # holds its session
 
 
 def admin_password() -> str:

@@ -104,6 +104,8 @@ class Relay(asyncio.Protocol):
             message = f"terminating connection because {reason}; the outcome of its last statement is unknown"
             fields = FatalError(message, hint="Connect again, and look at the data before you repeat a write.").fields
             fields |= error_fields(OutcomeUnknown(message, transaction=txn)) | {"S": "FATAL", "V": "FATAL"}
+            if txn:
+                fields["D"] += " It tells nothing about later transactions of the same query or pipeline."
         if self._transport is not None and last.phase is not Phase.WITHIN_MESSAGE and not self._transport.is_closing():
             self._transport.write(messages.error_response(fields))
         self.close()

@@ -29,6 +29,7 @@ class Channel:
         self.on_drained: Callable[[], None] | None = None
         self.is_closed = False
         self.txn = ""  # see `Output`
+        self.has_committed = False  # since it was last idle
         self._is_last_attempt = False
         self._is_idle = False
         self._link = link
@@ -165,11 +166,14 @@ class Channel:
     def mark_idle(self, txn: str) -> None:
         """Says that all messages so far have their answers. `txn` is the id of the open transaction, or ""."""
         self._is_idle = True
+        self.has_committed = False
         self.txn = txn
         self._is_last_attempt = True
 
     def announce(self, txn: str) -> None:
-        """Tells the SQL server of a transaction before that can commit, in case this node then fails."""
+        """Tells the SQL server of a transaction before that can commit, in case this node then fails. If a
+        query goes on after a commit, no single id tells its outcome."""
+        txn = "" if self.has_committed else txn
         if txn != self.txn:
             self.txn = txn
             self._is_last_attempt = False

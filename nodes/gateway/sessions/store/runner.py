@@ -30,12 +30,13 @@ from nodes.gateway.sessions.store.transactions import COMMIT_COMMAND, ReadScope,
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import sql_error
-from nodes.sql.interruptions import missing_lock
-from txstore.errors import NotSupported, ResultsLost, StoreError
+from nodes.sql.interruptions import SelectWrites, missing_lock
+from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, READ, WRITE
 from txstore.protocol.effects import Effect
 from txstore.protocol.requests import (
+    COMMITTED,
     END_OF_SHARD,
     LEFT_OUT,
     NOTICES,
@@ -72,6 +73,7 @@ class SessionRunner:
         apply: Callable[[Effect], Awaitable[None]],
     ) -> None:
         self.temp_schema = temp_schema
+        self.has_used_key = False  # the running statement has committed under an idempotency key
         self._transactions = transactions
         self._user = transactions.user
         self._settings = transactions.settings
@@ -122,18 +124,22 @@ class SessionRunner:
         else:
             scope = self._scope_of(block)
             fetch = partial(self._run_one_shot, scope, command)
+            if command.kind == READ and not scope.is_read_only:
+                run = self._run_keyed_select if self._transactions.has_idempotency_key() else self._run_select
+                fetch = partial(run, scope, command)
         shard = self._settings[guc.SHARD] if command.may_read_tables else ""
         if shard:
             result = await self._fetch_page(command, fetch, statement, shard, b"")
         else:
             result = await self._fetch(command, fetch, statement)
+        is_committed = (statement.writes or command.kind == WRITE) and not self._transactions.has_begun
         if not result.next or result.next.startswith(SPOOLED):
-            rows = self._rows_of(command, result, statement.writes or (command.kind == WRITE and block is None))
+            rows = self._rows_of(command, result, is_committed)
         else:
             rows = result_sets.rows_of(command, result, partial(self._fetch_page, command, fetch, statement, shard))
         if result.next:
             rows.keep_alive = _KeepAlive(self._transactions.background, scope.snapshot, result.next).send
-        rows.is_cancellable = command.kind == READ and not statement.writes
+        rows.is_cancellable = command.kind == READ and not is_committed
         return rows
 
     async def _fetch_page(
@@ -143,6 +149,27 @@ class SessionRunner:
         paged = replace(statement, page=PageRequest(PAGE_ROWS, after, shard), in_pages=not shard, may_spool=not shard)
         page = await self._fetch(command, fetch, paged)
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
+
+    def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> Awaitable[list[Result]]:
+        """If one of its functions writes, it needs a transaction, because sending its rows can still fail."""
+        if statement.writes:
+            return self._transactions.run_step(self._transactions.current_block(), command, statement)
+        return self._run_one_shot(scope, command, statement)
+
+    async def _run_keyed_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
+        """A function that has written under the idempotency key may not write when it is called again."""
+        outcome: list[Result] | BadRequest
+        try:
+            outcome = await self._run_one_shot(scope, command, statement)
+        except BadRequest as error:
+            outcome = error
+        if (key := self._settings[guc.IDEMPOTENCY_KEY]) and statement.page is None:
+            with suppress(NotFound, KeyReused):
+                if (await self._transactions.requester.status(key, fence=False)).state == COMMITTED:
+                    return await self._write(Request([statement], self._settings.timeout_ms), [command])
+        if isinstance(outcome, BadRequest):
+            raise outcome
+        return outcome
 
     async def _run_one_shot(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
         """A first read chooses the snapshot of the block, and of its own further pages."""
@@ -157,7 +184,7 @@ class SessionRunner:
             request.max_staleness_ms = int(settings[guc.STALENESS])
         request.needs_snapshot_ts = is_read_only and (scope is self._transactions.block or statement.page is not None)
         reply = await self._transactions.submit(request, [command])
-        if reply.id:  # one of its functions has written
+        if reply.id:  # it has locked or written
             statement.writes = True
             self._on_committed(reply)
         results = result_sets.results_of(reply)
@@ -176,9 +203,9 @@ class SessionRunner:
         return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)
 
     def _on_committed(self, reply: Reply) -> None:
-        self._transactions.interrupts.clear_pending()
-        self._settings.note_commit(reply.id)
+        self._transactions.on_committed(reply.id)
         if self._settings[guc.IDEMPOTENCY_KEY]:
+            self.has_used_key = True
             self._settings.set(guc.IDEMPOTENCY_KEY, "")
         if reply.repeated:
             self._warn(
@@ -290,7 +317,7 @@ class SessionRunner:
         results: list[Result] = []
         failure: StoreError | None = None
         try:
-            results = await with_restarts(send, partial(self._take_missing_lock, statements))
+            results = await with_restarts(send, partial(self._prepare_restart, statements))
             for result in results:
                 if result.notices:
                     self._send_notices(result.notices)
@@ -310,7 +337,12 @@ class SessionRunner:
             raise failure
         return results
 
-    async def _take_missing_lock(self, statements: list[Statement], reason: Reason, failure: Exception) -> bool:
+    async def _prepare_restart(self, statements: list[Statement], reason: Reason, failure: Exception) -> bool:
+        first = statements[0]
+        if isinstance(failure, SelectWrites) and not (first.writes or first.page or self._transactions.is_read_only):
+            first.writes = True
+            first.random_seed = failure.seed
+            return True
         if not isinstance(failure, StoreError) or (missing := missing_lock(failure.info)) is None:
             return False
         if await self._locks.release_unused(spared={each.name for each in _effects_before(failure)}):

@@ -153,11 +153,19 @@ class Transactions(RequestOwner):
             if needs_permit:
                 self.user.requests.release()
 
+    def has_idempotency_key(self) -> bool:
+        return bool(self.settings[guc.IDEMPOTENCY_KEY])
+
     def as_write(self, request: Request) -> Request:
         return replace(request, key=self.settings[guc.IDEMPOTENCY_KEY], conditions=self.locks.fence)
 
     def on_attempt(self, id: str) -> None:
         self._channel.announce(id)
+
+    def on_committed(self, id: str) -> None:
+        self.interrupts.clear_pending()
+        self.settings.note_commit(id)
+        self._channel.has_committed = True
 
     async def current_catalog(self) -> Catalog:
         """Returns the node's catalog once that has all commits so far."""
@@ -320,6 +328,7 @@ class Transactions(RequestOwner):
             self.settings.restore(block.settings)
             raise
         finally:
+            block.savepoints.clear()
             self.block = None
             self.settings.end_transaction()
         return True
@@ -339,8 +348,7 @@ class Transactions(RequestOwner):
             self._end(block)
             block.abort_reason = error
             raise
-        self.interrupts.clear_pending()
-        self.settings.note_commit(reply.id)
+        self.on_committed(reply.id)
         block.commit_ts = reply.commit_ts
         block.txn = None
 
@@ -374,6 +382,7 @@ class Transactions(RequestOwner):
     def roll_back(self) -> None:
         block, self.block = self.block, None
         if block is not None:
+            block.savepoints.clear()  # an error or a cursor may still refer to the block
             self.settings.restore(block.settings)
             self.settings.end_transaction()
             self._end(block)
