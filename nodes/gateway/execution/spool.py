@@ -30,9 +30,8 @@ TIMEOUT_TICKS = 60_000 // TICK_MS
 class Spool:
     def __init__(self, host: GatewayHost, rpc: RpcClient, statements: StatementProcessor) -> None:
         self._host, self._rpc, self._statements = host, rpc, statements
-        self.unwanted: list[
-            tuple[int, bytes]
-        ] = []  # users with cursors that they no longer need; any thread may add one
+        # Users with the cursors that they no longer need. Any thread may add one.
+        self.unwanted: list[tuple[int, bytes]] = []
         self._expires_at: dict[str, int] = {}  # by directory
         self._results: dict[str, tuple[int, int]] = {}  # the user and the number of the last page, by directory
         self._serving: set[tuple[int, int]] = set()  # the nodes and ids of requests

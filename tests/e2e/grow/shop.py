@@ -66,6 +66,7 @@ class Shop:
 
     def verify(self) -> str:
         """Compares scans with what was acknowledged, with each other, and with what the indexes find."""
+        connection.close()  # that of this thread was idle, and may have ended with its node
         orders = list(Order.objects.order_by("pk"))
         found = Counter(order.receipt for order in orders)
         wrong = {each: found[each] for each in {*found, *self.counts} if found[each] not in self.counts.get(each, ())}
