@@ -96,10 +96,10 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
     if not block.is_explicit:
         session.warn("WARNING", "25P01", "there is no transaction in progress")
     deferrable = session.settings[guc.DEFERRABLE]
+    is_undone = block.is_failed and not block.savepoints  # the failure has undone the mode that the client chose
     is_committed = await session.end_block(commits)
     if chains:
         chained = session.transactions.current_block()
-        is_undone = block.is_failed and not block.savepoints  # the failure has undone the mode that the client chose
         if (is_read_only := block.inherited_mode if is_undone else block.is_read_only) is not None:
             session.transactions.set_read_only(is_read_only)
         chained.isolation = (block.inherited_isolation if is_undone else block.isolation) or chained.isolation
