@@ -104,10 +104,6 @@ class RequestOwner(ABC):
     """An SQL session offers this to its requests."""
 
     @abstractmethod
-    def has_idempotency_key(self) -> bool:
-        """Without one, the session itself restarts a SELECT that writes."""
-
-    @abstractmethod
     def as_write(self, request: Request) -> Request:
         """Adds what the session's writes need, after a SELECT has turned out to be one."""
 
@@ -130,6 +126,7 @@ class OneShotRequest:
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
         self.owner: RequestOwner | None = None
+        self.may_commit = True  # if not, a SELECT that writes or locks raises SelectWrites
         self.changer: SchemaChanger | None = None
         self.locking: LockingAccess | None = None
         self.snapshot: SnapshotAccess | None = None
@@ -220,6 +217,8 @@ class OneShotRequest:
         else:
             catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
         if self._needs_locks():
+            if not self.may_commit:
+                raise SelectWrites(self.request.statements[0].random_seed)
             return await self._write(now_us)
         if self._prefers_cache():
             (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)
@@ -236,9 +235,7 @@ class OneShotRequest:
             return True
         if isinstance(failure, StalePlan):
             await self._gateway.statements.catch_up(failure.version, self._deadline)
-        elif isinstance(failure, SelectWrites) and not request.read_only and self.kind == "read":
-            if self.owner is not None and not self.owner.has_idempotency_key():
-                return False
+        elif isinstance(failure, SelectWrites) and self.may_commit and not request.read_only and self.kind == "read":
             self._become_write(failure)
         elif isinstance(failure, TooLarge) and needs_pages(failure, request.statements, self.bounds):
             await self._use_pages()

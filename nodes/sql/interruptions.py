@@ -15,7 +15,7 @@ MISSING_LOCK = "missing_lock"  # an error carries it from the worker to the sess
 
 
 class SelectWrites(BadRequest):
-    """A function of a SELECT writes or locks. The run has drawn its random values from `seed`."""
+    """A SELECT writes or locks, perhaps in a function. The run has drawn its random values from `seed`."""
 
     def __init__(self, seed: RandomSeed) -> None:
         super().__init__("cannot write or lock rows in a read-only transaction", sqlstate="25006")

@@ -155,8 +155,9 @@ SET_KEY = "SET txstore.idempotency_key = '0197a0b1-0000-7000-8000-0000000000ff'"
         [parse("SELECT once(9)"), bind(results=(0, 0, 0)), execute(), SYNC],
         ["SET client_encoding = latin1", "SELECT once(9), chr(8364)"],
         ["COPY (SELECT once(9), point(1, 2)) TO STDOUT (FORMAT binary)"],
+        ["SET client_encoding = latin1", "SELECT once(9), chr(8364) FROM t WHERE id = 1 FOR UPDATE"],
     ],
-    ids=["binary", "formats", "encoding", "copy"],
+    ids=["binary", "formats", "encoding", "copy", "locking"],
 )
 def test_a_select_that_writes_does_not_hide_its_commit_behind_an_error(messages: list[bytes | str]) -> None:
     with two_sessions() as (cluster, session, other):

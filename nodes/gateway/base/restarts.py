@@ -93,6 +93,12 @@ def in_pages(statements: list[Statement]) -> list[Statement]:
 
 
 def as_writes(statements: list[Statement], error: SelectWrites) -> list[Statement]:
-    writes = [replace(statement, writes=True) for statement in statements]
-    writes[max(0, error.info.statement)].random_seed = error.seed
+    writes = [replace(statement) for statement in statements]
+    mark_as_writes(writes, error)
     return writes
+
+
+def mark_as_writes(statements: list[Statement], error: SelectWrites) -> None:
+    for statement in statements:
+        statement.writes = True
+    statements[max(0, error.info.statement)].random_seed = error.seed

@@ -75,7 +75,7 @@ class ProtocolHandler:
         if not self._has_declined:
             self._session.notifications.set_idle(False)
             self._session.transactions.interrupts.clear_pending()
-            self._session.start_timeouts()
+            self._session.begin_statement()
 
     async def _process_message(self) -> bool:
         """Returns whether the session goes on."""
@@ -164,7 +164,7 @@ class ProtocolHandler:
         for at, command in enumerate(parsed):
             session.mark_active(_shown(command))
             if at:
-                session.start_timeouts()
+                session.begin_statement()
             if at == tail and self._can_batch(parsed[at:]) and (results := await self._try_batch(parsed[at:])):
                 for rows in results:
                     self._complete(rows, await self._send_rows(rows))

@@ -33,7 +33,7 @@ INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.002, 0.25
 _HEAD = struct.Struct(">cI")
 
 
-class Spool:
+class RecordedMessages:
     """Keeps a client's messages in memory or in a temporary file, so that a transaction can read them again.
 
     After `rewind`, it is read like a Channel for as long as it `has_unread` messages. Only then may it grow.
@@ -89,16 +89,16 @@ class AutoRetry:
         self._deadline = 0.0
         self._backoff_s = INITIAL_BACKOFF_S
         self._is_copying = False
-        self._spool: Spool | None = None
+        self._recorded: RecordedMessages | None = None
 
     @property
     def can_retry(self) -> bool:
         return self._start is not None
 
     @property
-    def source(self) -> Channel | Spool:
+    def source(self) -> Channel | RecordedMessages:
         """Returns what has the client's next message."""
-        return self._spool if self._spool is not None and self._spool.has_unread else self._channel
+        return self._recorded if self._recorded is not None and self._recorded.has_unread else self._channel
 
     def disable(self) -> None:
         """Makes the running attempt the last one."""
@@ -120,7 +120,7 @@ class AutoRetry:
         finally:
             self._start = None
             self._is_copying = False
-            self._close_spool()
+            self._close_recording()
         if self._bytes:
             await self.yield_control()
             self.release()
@@ -151,8 +151,8 @@ class AutoRetry:
         if self._start is None:
             return False
         try:
-            if self._spool is not None:
-                self._spool.rewind()
+            if self._recorded is not None:
+                self._recorded.rewind()
         except OSError:
             return False
         return self._channel.discard_after(self._start)
@@ -180,18 +180,18 @@ class AutoRetry:
         if self._start is None or self._user.spooled_bytes + len(body) > MAX_SPOOLED_BYTES:
             self._start = None
             return
-        spool = self._spool = self._spool or Spool()
-        before = spool.size
+        recorded = self._recorded = self._recorded or RecordedMessages()
+        before = recorded.size
         try:
-            spool.append(kind, body)
+            recorded.append(kind, body)
         except OSError:
             self.disable()
-        self._user.spooled_bytes += spool.size - before
+        self._user.spooled_bytes += recorded.size - before
         self._update_memory_usage()
 
     def _update_memory_usage(self) -> None:
         """Leaves half of the user's memory to work that cannot do without it."""
-        spooled = 0 if self._spool is None else min(self._spool.size, MAX_MEMORY_BYTES)
+        spooled = 0 if self._recorded is None else min(self._recorded.size, MAX_MEMORY_BYTES)
         size = self._saved_bytes + self._channel.unsent_memory + spooled
         if size > MAX_BUFFERED_BYTES or self._user.memory_bytes + size - self._bytes > MAX_USER_MEMORY_BYTES // 2:
             self.disable()
@@ -202,11 +202,11 @@ class AutoRetry:
         self._user.hold(size - self._bytes)
         self._bytes = size
 
-    def _close_spool(self) -> None:
-        if self._spool is not None:
-            self._user.spooled_bytes -= self._spool.size
-            self._spool.close()
-            self._spool = None
+    def _close_recording(self) -> None:
+        if self._recorded is not None:
+            self._user.spooled_bytes -= self._recorded.size
+            self._recorded.close()
+            self._recorded = None
 
     def release(self) -> None:
         """The answers count for the user until this call, which follows their flush."""

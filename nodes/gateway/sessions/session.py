@@ -14,7 +14,7 @@ from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.base.users import SMALL_BYTES, MeteredDict, UserState
 from nodes.gateway.sessions.notifications import NOTIFY, NotificationHub, SessionNotifications
 from nodes.gateway.sessions.portals import Portal, PreparedStatement
-from nodes.gateway.sessions.retries import AutoRetry, Spool
+from nodes.gateway.sessions.retries import AutoRetry, RecordedMessages
 from nodes.gateway.sessions.session_functions import FunctionCall
 from nodes.gateway.sessions.store.result_sets import ResultSet, size_of_columns
 from nodes.gateway.sessions.store.runner import Params, SessionRunner
@@ -152,8 +152,7 @@ class SqlSession:
         else:
             self.set(effect.name, effect.value, effect.kind == effects.SET_LOCAL)
 
-    def start_timeouts(self) -> None:
-        """Call it when a statement begins."""
+    def begin_statement(self) -> None:
         self.runner.has_used_key = False
         self.timeouts.on_statement()
         self.transactions.interrupts.start_clock()
@@ -166,18 +165,23 @@ class SqlSession:
         """Cancels the statement that is running, if there is one."""
         self.transactions.interrupts.interrupt()
 
+    @property
+    def _is_idle(self) -> bool:
+        """Returns whether no statement runs, and the answers to all earlier ones have left."""
+        return not self._is_active and self.channel.is_writable
+
     def terminate(self, reason: str, sqlstate: str = "57P01") -> None:
         """Rolls back and ends the connection. The client first learns the outcome of a commit that is under way."""
         unknown = "the outcome of a commit that has got no answer is unknown"
-        is_idle = not self._is_active and self.channel.is_writable
-        message = f"{reason}; the connection ends, and {'an open transaction is rolled back' if is_idle else unknown}"
+        outcome = "an open transaction is rolled back" if self._is_idle else unknown
+        message = f"{reason}; the connection ends, and {outcome}"
         self.channel.request_termination(messages.error_response(FatalError(message, sqlstate).fields))
         self.transactions.interrupts.abandon()
 
     def terminate_when_idle(self, reason: str) -> None:
         """Ends the connection between two transactions."""
         self._drain_reason = reason
-        if not self._is_active and self.transactions.block is None and self.channel.is_writable:
+        if self._is_idle and self.transactions.block is None:
             self.terminate(reason)
 
     def on_answered(self) -> None:
@@ -191,7 +195,7 @@ class SqlSession:
         """Returns the client's next message. A long one counts against the user's memory until the next call."""
         self.release_message()
         source = self.retries.source
-        if isinstance(source, Spool):
+        if isinstance(source, RecordedMessages):
             await self.retries.yield_control()
             return source.message()
         if not source.has(HEADER_BYTES):

@@ -98,7 +98,7 @@ class LeaderReads:
         required = [((lock.table, lock.key), MODES[lock.mode]) for f in message.fragments for lock in f.locks]
         blockers = self._in_flight_below(required, message.ts or NO_TIMESTAMP)
         if not blockers and not message.ts and self.host.is_confirmed_by(message.gateway, message.epoch):
-            self._read_latest(message, [])  # most reads by key have nothing to wait for
+            self._read_latest(message, is_contended=False)  # most reads by key have nothing to wait for
             return
         deadline = self.host.now + max(1, message.timeout_ms // TICK_MS)
         self._enqueue(
@@ -106,7 +106,7 @@ class LeaderReads:
             WaitingRead(
                 deadline,
                 blockers,
-                lambda: self.reader.read(message) if message.ts else self._read_latest(message, required),
+                lambda: self._read_after_wait(message, required),
                 lambda cause: self.reader.refuse(message, cause),
                 txn=message.txn,
             ),
@@ -114,12 +114,17 @@ class LeaderReads:
             message.ts,
         )
 
-    def _read_latest(self, message: SnapshotRead, required: LockList) -> None:
+    def _read_after_wait(self, message: SnapshotRead, required: LockList) -> None:
+        if message.ts:
+            self.reader.read(message)
+        else:
+            self._read_latest(message, is_contended=bool(self._in_flight_below(required, NO_TIMESTAMP)))
+
+    def _read_latest(self, message: SnapshotRead, is_contended: bool) -> None:
         """Rows that no transaction in flight writes are the same at the shard's largest timestamp as at a fresh one. No
         worker may read them, because the horizon could pass that timestamp at any moment."""
         state = self.participant.state
         ts = max(state.largest_ts, state.watermarks.horizon)
-        is_contended = bool(self._in_flight_below(required, NO_TIMESTAMP))
         for each in message.fragments:  # a prepared name may be committed above `ts`
             is_contended = is_contended or state.may_have_any(each.absent, NO_TIMESTAMP)
         rows = None if is_contended or not ts else self.reader.try_inline(message.fragments, ts)

@@ -1,8 +1,8 @@
 """Runs the tasks of sessions between the driver's turns, so that no client can hold up consensus.
 
-Users take turns of SLICE_MS, however many sessions they have. A user who has used up a slice is *heavy*, until a slice
-is enough again. A round serves the others for up to ROUND_MS, and then one heavy user. After that, the event loop does
-its other work. FQ-CoDel treats new and old flows like this (RFC 8290).
+Users take turns of SLICE_MS, however many sessions they have. A user who has used up a slice is *backlogged*, until a
+slice is enough again. A round serves the others for up to ROUND_MS, and then one backlogged user. After that, the event
+loop does its other work. FQ-CoDel treats new and old flows like this (RFC 8290).
 
 *Invariant*: an exception in a session's task ends only that task.
 """
@@ -34,7 +34,7 @@ class Scheduler:
         self.slice_ends_ms = 0
         self._after_round = after_round
         self._queues: deque[RunQueue] = deque()
-        self._heavy: deque[RunQueue] = deque()
+        self._backlogged: deque[RunQueue] = deque()
         self._is_round_due = False
 
     def add(self, queue: RunQueue) -> None:
@@ -49,14 +49,14 @@ class Scheduler:
     def _run_round(self) -> None:
         self.now_ms = self.env.monotonic_ms()
         round_ends_ms = self.now_ms + ROUND_MS
-        has_heavy = bool(self._heavy)
+        has_backlogged = bool(self._backlogged)
         while self._queues and self.now_ms < round_ends_ms:
             self._run_slice(self._queues.popleft())
-        if has_heavy:
-            self._run_slice(self._heavy.popleft())
+        if has_backlogged:
+            self._run_slice(self._backlogged.popleft())
         self._after_round()
         self._is_round_due = False
-        if self._queues or self._heavy:
+        if self._queues or self._backlogged:
             self.wake()
 
     def _run_slice(self, queue: RunQueue) -> None:
@@ -66,14 +66,14 @@ class Scheduler:
             self.now_ms = self.env.monotonic_ms()
         overrun_ms = self.now_ms - self.slice_ends_ms
         if overrun_ms > LONG_STEP_MS:
-            self.env.call_later(min(overrun_ms, MAX_REST_MS), partial(self._add_heavy, queue))
+            self.env.call_later(min(overrun_ms, MAX_REST_MS), partial(self._add_backlogged, queue))
         elif overrun_ms >= 0:
-            self._add_heavy(queue)
+            self._add_backlogged(queue)
         else:
             queue.is_scheduled = False
 
-    def _add_heavy(self, queue: RunQueue) -> None:
-        self._heavy.append(queue)
+    def _add_backlogged(self, queue: RunQueue) -> None:
+        self._backlogged.append(queue)
         self.wake()
 
 

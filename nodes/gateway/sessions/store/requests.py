@@ -40,15 +40,16 @@ class Requester:
         self.user = user
         self.interrupts = interrupts
 
-    async def submit(self, request: Request, owner: RequestOwner | None = None) -> Reply:
-        """Runs a one-shot request. The reply's results are decoded."""
+    async def submit(self, request: Request, owner: RequestOwner | None = None, may_commit: bool = True) -> Reply:
+        """Runs a `OneShotRequest`. The reply's results are decoded."""
         tries = _Tries(self, request.timeout_ms)
-        return await with_restarts(partial(self._run, request, owner, tries), tries.pause)
+        return await with_restarts(partial(self._run, request, owner, may_commit, tries), tries.pause)
 
-    async def _run(self, request: Request, owner: RequestOwner | None, tries: _Tries) -> Reply:
+    async def _run(self, request: Request, owner: RequestOwner | None, may_commit: bool, tries: _Tries) -> Reply:
         request.timeout_ms = tries.left_ms
         one_shot = OneShotRequest(self.gateway, request, self.user, tries.priority, None)
         one_shot.owner = owner
+        one_shot.may_commit = may_commit
         done: Future[Reply] = Future()
         self.gateway.start(one_shot, done.resolve)
         try:

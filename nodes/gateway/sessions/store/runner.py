@@ -21,7 +21,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
-from nodes.gateway.base.restarts import Reason, with_restarts
+from nodes.gateway.base.restarts import Reason, mark_as_writes, with_restarts
 from nodes.gateway.sessions.store import object_ids, result_sets
 from nodes.gateway.sessions.store.requests import Requester
 from nodes.gateway.sessions.store.result_sets import ResultSet
@@ -151,7 +151,7 @@ class SessionRunner:
         return replace(page, next=b"") if page.next == END_OF_SHARD else page
 
     def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> Awaitable[list[Result]]:
-        """If one of its functions writes, it needs a transaction, because sending its rows can still fail."""
+        """If it writes or locks, it needs a transaction, because sending its rows can still fail."""
         if statement.writes:
             return self._transactions.run_step(self._transactions.current_block(), command, statement)
         return self._run_one_shot(scope, command, statement)
@@ -340,8 +340,7 @@ class SessionRunner:
     async def _prepare_restart(self, statements: list[Statement], reason: Reason, failure: Exception) -> bool:
         first = statements[0]
         if isinstance(failure, SelectWrites) and not (first.writes or first.page or self._transactions.is_read_only):
-            first.writes = True
-            first.random_seed = failure.seed
+            mark_as_writes(statements, failure)
             return True
         if not isinstance(failure, StoreError) or (missing := missing_lock(failure.info)) is None:
             return False

@@ -146,7 +146,8 @@ class Transactions(RequestOwner):
             if reads_catalogs:
                 answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
                 return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
-            return await self.requester.submit(request, self)
+            may_commit = commands[0].kind != READ or self.has_idempotency_key()
+            return await self.requester.submit(request, self, may_commit)
         except StoreError as error:
             raise commands[max(0, min(error.info.statement, len(commands) - 1))].locate_error(error) from None
         finally:
