@@ -1,25 +1,31 @@
-"""Runs one attacker's process: `python -m tests.e2e.noisy_neighbor.attacker_process`.
+"""Runs the attackers, each in a process: `python -m tests.e2e.noisy_neighbor.attacker_process`.
 
-It prints that it is ready, reads its `AttackPlan` as a line of JSON from standard input, attacks, and prints the
-answers that it got. Exiting abandons all open requests. It runs at the lowest priority, because real attackers have
-their own machines and take no CPU from the store or the measured users.
+It reads their plans as a line of JSON from standard input, and prints that they are ready. The next line says when they
+start and for how long. At the end, it prints the answers that each got. Exiting abandons all open requests.
 
-*Invariants*: it stops by itself, and pauses after each try.
+They run at the lowest priority, because real attackers have their own machines.
+
+*Invariants*: an attacker stops by itself, and pauses after each try.
 """
 
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 import sys
 import threading
 import time
 from collections import Counter
+from dataclasses import replace
+from multiprocessing.connection import Connection
 
 from tests.e2e.noisy_neighbor.attack import Attack, all_attacks
 from tests.e2e.noisy_neighbor.attacker import Attacker, AttackPlan
+from tests.support.waiting import TIMEOUT_S
 
 PAUSE_S = 0.005
+SWITCH_INTERVAL_S = 1.0  # a thread that waits for the GIL wakes this often; by default, hundreds would crowd the CPUs
 READY = "ready"
 
 
@@ -61,17 +67,16 @@ failed = threading.Event()  # an attack has raised an exception
 
 
 def on_exception(fault: threading.ExceptHookArgs) -> None:
-    """Prints the exception and makes the process exit with 1, because a broken attack proves nothing."""
+    """Prints the exception and makes the run fail, because a broken attack proves nothing."""
     failed.set()
     threading.__excepthook__(fault)
 
 
-def main() -> None:
-    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))  # in real life it has a machine of its own
-    threading.excepthook = on_exception
-    all_attacks()
-    print(READY, flush=True)
-    plan = AttackPlan(**json.loads(sys.stdin.readline()))
+def attack(plan: AttackPlan, parent: Connection) -> None:
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    if not parent.poll(TIMEOUT_S):
+        return
+    plan = replace(plan, **parent.recv())
     started: list[tuple[str, Attacker]] = []
     time.sleep(max(0.0, plan.starts_at - time.monotonic()))
     sequences = [
@@ -82,8 +87,27 @@ def main() -> None:
         sequence.start()
     for sequence in sequences:
         sequence.join()  # a sequence ends in time, but on a busy machine it may not have reached its last attack yet
-    print(json.dumps(tally(list(started))), flush=True)
-    os._exit(1 if failed.is_set() else 0)  # closes every connection that is still open
+    if not failed.is_set():
+        parent.send(tally(list(started)))
+    os._exit(0)  # closes every connection that is still open
+
+
+def main() -> None:
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    threading.excepthook = on_exception
+    all_attacks()
+    context = multiprocessing.get_context("fork")
+    children = []
+    for plan in json.loads(sys.stdin.readline()):
+        child, parent = context.Pipe()
+        context.Process(target=attack, args=(AttackPlan(**plan), parent), daemon=True).start()
+        parent.close()
+        children.append(child)
+    print(READY, flush=True)
+    period = json.loads(sys.stdin.readline())
+    for child in children:
+        child.send(period)
+    print(json.dumps([child.recv() for child in children]), flush=True)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from tests.e2e.noisy_neighbor.bystanders import KINDS, Bystanders, LatencyStats,
 from tests.e2e.noisy_neighbor.testbed import ANONYMOUS_CLIENTS, READERS, WRITERS, NoisyNeighborTestbed
 from tests.support.cluster import ROOT
 from tests.support.processes import die_with_parent
+from tests.support.waiting import TIMEOUT_S
 
 MAX_P99_MS = 250.0
 PARALLEL_ATTACKS = 4  # attacks that one attacker tries at once, when all are tried
@@ -65,30 +66,23 @@ class Attackers:
     """Starts a process for each attacker that has work, and waits until all are ready."""
 
     def __init__(self, testbed: NoisyNeighborTestbed, attacks: Sequence[Attack]) -> None:
-        self._plans = [plan for plan in attack_plans(testbed, attacks) if plan.sequences]
+        plans = [asdict(plan) for plan in attack_plans(testbed, attacks) if plan.sequences]
         command = [*die_with_parent(), sys.executable, "-m", "tests.e2e.noisy_neighbor.attacker_process"]
-        self._processes = [
-            subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-            for _ in self._plans
-        ]
-        for process in self._processes:
-            assert process.stdout is not None
-            assert process.stdout.readline().strip() == READY
+        self._process = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        assert self._process.stdout is not None
+        print(json.dumps(plans), file=self._process.stdin, flush=True)
+        assert self._process.stdout.readline().strip() == READY
 
     def attack(self, seconds: float) -> dict[str, Counter[str]]:
         """Lets them attack for `seconds`, and returns the answers that they got."""
         starts_at = time.monotonic() + 0.2
-        for process, plan in zip(self._processes, self._plans, strict=True):
-            assert process.stdin is not None
-            message = json.dumps({**asdict(plan), "starts_at": starts_at, "seconds": seconds})
-            process.stdin.write(f"{message}\n")
-            process.stdin.flush()
+        print(json.dumps({"starts_at": starts_at, "seconds": seconds}), file=self._process.stdin, flush=True)
         time.sleep(starts_at + seconds - time.monotonic())
+        printed, _ = self._process.communicate(timeout=TIMEOUT_S)
+        assert self._process.returncode == 0, "an attacker has failed"
         responses: dict[str, Counter[str]] = {}
-        for process in self._processes:
-            printed, _ = process.communicate(timeout=seconds + 60)
-            assert process.returncode == 0, f"an attacker ended with {process.returncode}"
-            for name, counts in json.loads(printed).items():
+        for tally in json.loads(printed):
+            for name, counts in tally.items():
                 responses.setdefault(name, Counter()).update(counts)
         return responses
 
