@@ -85,11 +85,13 @@ def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
     olga.set_password(PASSWORD)
     olga.save()
     monkeypatch.delenv(KEEP_PRIORITY)
-    monkeypatch.setattr(hashing, "_background", ThreadPoolExecutor(1, initializer=hashing._lower_priority))
+    increments = {"_foreground": hashing.FIRST_NICENESS, "_background": hashing.REPEATED_NICENESS}
+    for name, increment in increments.items():
+        monkeypatch.setattr(hashing, name, ThreadPoolExecutor(1, name, hashing._lower_priority, (increment,)))
     seen, encode, niceness = [], PBKDF2PasswordHasher.encode, os.nice(0)
     monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *args: seen.append(os.nice(0)) or encode(*args))
     assert [log_in(client).status_code, log_in(client, PASSWORD).status_code] == [200, 302]
-    assert seen == [niceness, min(niceness + hashing.NICENESS, 19)], "each thread has its own priority"
+    assert seen == [min(niceness + increment, 19) for increment in increments.values()]
 
 
 def test_setting_the_clock_back_does_not_extend_a_lockout(client: Any, clock: Clock) -> None:

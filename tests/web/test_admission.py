@@ -15,6 +15,7 @@ from txstore.server.web.admission import (
     ANONYMOUS_PER_SECOND,
     BYTES_PER_SECOND,
     CHEAP_S,
+    MAX_GAP_S,
     MAX_RETRY_AFTER_S,
     MIN_RATE,
     PHASES,
@@ -316,6 +317,21 @@ def test_many_costly_callers_get_no_more_time_than_a_few(callers: int) -> None:
     harness.run(60)
     assert MIN_RATE < (sum(harness.used.values()) - harness.used["dora"] - before) / (harness.now - began) < 0.4
     assert harness.refused["dora"] == 0
+
+
+def test_costly_requests_do_not_start_together() -> None:
+    harness = ThrottleHarness()
+    throttle = harness.throttle
+    for caller, cpu_s in {"anna": 3 * CHEAP_S, "ben": 3 * CHEAP_S, "dora": CHEAP_S / 3}.items():
+        throttle.on_begin(caller)
+        throttle.charge(caller, cpu_s)
+    throttle.observe_lag(2 * TARGET_LAG_S)
+    throttle.on_begin("anna")
+    assert [throttle.may_begin(caller) for caller in ("anna", "ben", "dora", "new")] == [False, False, True, True]
+    throttle.on_begin("new")
+    assert not throttle.may_begin("new"), "its first request has not ended"
+    harness.now += MAX_GAP_S
+    assert throttle.may_begin("ben")
 
 
 def test_a_user_of_the_admin_does_not_wait_for_many_busy_callers() -> None:

@@ -17,18 +17,21 @@ from nodes.workers.priority import KEEP_PRIORITY
 from txstore.client.cancellation import interruptible
 from txstore.server.accounts import scram
 
-NICENESS = 12
+FIRST_NICENESS = 5  # at the usual priority, a few log-ins would halve the share of a node on the same core
+REPEATED_NICENESS = 12
 
 
-def _lower_priority() -> None:
+def _lower_priority(niceness: int) -> None:
     """Outside Linux, this would slow down the whole process."""
     if sys.platform == "linux" and not os.environ.get(KEEP_PRIORITY):
         with suppress(OSError):
-            os.nice(NICENESS)
+            os.nice(niceness)
 
 
-_background = ThreadPoolExecutor(1, "checks passwords", _lower_priority)
-_foreground = ThreadPoolExecutor(max(1, (os.cpu_count() or 1) // 2), "checks first passwords")
+_background = ThreadPoolExecutor(1, "checks passwords", _lower_priority, (REPEATED_NICENESS,))
+_foreground = ThreadPoolExecutor(
+    max(1, (os.cpu_count() or 1) // 2), "checks first passwords", _lower_priority, (FIRST_NICENESS,)
+)
 _is_deferred = ContextVar("txstore.hashing", default=False)
 keeps_old_hashes = ContextVar("txstore.old_hashes", default=False)
 

@@ -342,6 +342,7 @@ ANONYMOUS_ALLOWANCE = 0.01  # the same for an address without credentials, of wh
 DECAY_S = 1.0  # the time constant with which the use of an allowance is forgotten
 CREDIT_S = 0.1  # a caller with more debt waits
 MAX_DEBT_S = 1.0  # more is forgiven
+MAX_GAP_S = 0.1  # between the starts of two costly requests
 
 
 class CpuThrottle:
@@ -352,6 +353,9 @@ class CpuThrottle:
     in its queue. The rate of repayment (nodes/fairness.py) shrinks while the loop lags, and otherwise it grows again,
     as in TCP's congestion control. The users of the admin have that rate to themselves, so that they can still work
     during an attack.
+
+    A request is charged only at its end, so all the queued requests of callers who regain credit could start together.
+    Therefore requests are *paced* if their caller's earlier ones were costly, or have not ended yet.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -360,11 +364,15 @@ class CpuThrottle:
         self._observed_at = clock()
         self._usage: dict[str, float] = {}  # the recent use of each caller's allowance
         self._ledger = UsageLedger(MAX_DEBT_S)
+        self._average_s: dict[str, float] = {}  # the moving average of the CPU time of each caller's requests
+        self._next_paced_at = 0.0
         self._admins = set[str]()  # the callers whose latest debt is for a page of the admin
         self.is_throttling = False  # there are several callers, and the event loop has lagged recently
 
     def charge(self, caller: str, cpu_s: float, allowance: float = ALLOWANCE, is_admin: bool = False) -> None:
         """Adds the CPU time of one request."""
+        if caller in self._average_s:
+            self._average_s[caller] += (cpu_s - self._average_s[caller]) / 8
         allowed = self._usage.get(caller, 0.0) + cpu_s
         if cpu_s <= CHEAP_S and allowed <= allowance * DECAY_S:
             self._usage[caller] = allowed
@@ -377,7 +385,21 @@ class CpuThrottle:
 
     def may_begin(self, caller: str) -> bool:
         """Returns whether the caller's next request may start now."""
-        return self._ledger.debt(caller) <= CREDIT_S or not self.is_throttling
+        if not self.is_throttling:
+            return True
+        if self._is_paced(caller) and self._clock() < self._next_paced_at:
+            return False
+        return self._ledger.debt(caller) <= CREDIT_S
+
+    def on_begin(self, caller: str) -> None:
+        if self._is_paced(caller):
+            self._next_paced_at = self._clock() + min(MAX_GAP_S, CHEAP_S / self._rate)
+        self._average_s.setdefault(caller, CHEAP_S)
+        if len(self._average_s) > MAX_CACHED_CALLERS:
+            del self._average_s[next(iter(self._average_s))]
+
+    def _is_paced(self, caller: str) -> bool:
+        return self._average_s.get(caller, 0.0) >= CHEAP_S and caller not in self._admins
 
     def observe_lag(self, lag_s: float) -> None:
         """Adjusts the rate to the event loop's lag, and repays debts. Call it often while there are requests."""

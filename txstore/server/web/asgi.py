@@ -233,6 +233,8 @@ class AsgiApplication:
 
     def _start(self, job: HttpJob) -> None:
         job.begin()
+        if job.queue is not self._health:  # that queue is never held back
+            self._throttle.on_begin(job.caller.name)
         self._threads.run(partial(self._run, job, asyncio.get_running_loop()))
 
     def _run(self, job: HttpJob, loop: asyncio.AbstractEventLoop) -> None:
