@@ -107,7 +107,14 @@ _status, _node_samples = CachedCall(_fetch_status), CachedCall(_fetch_samples)
 
 def metrics() -> MetricFacts:
     """Returns the current metrics, which can be compared with the stored scrapes."""
+    return _metrics.get(FRESH_S)
+
+
+def _gather_metrics() -> MetricFacts:
     return MetricFacts(status(), cache(partial(scrapes.window, samples=node_samples())))
+
+
+_metrics = CachedCall(_gather_metrics)
 
 
 def canary() -> CanaryResult:

@@ -142,6 +142,7 @@ CELERY_BROKER_CONNECTION_RETRY_ON_STARTUP = True
 CELERY_BROKER_CONNECTION_MAX_RETRIES = None
 CELERY_BEAT_SCHEDULER = "txstore.server.worker.scheduler:ElectedScheduler"
 CELERY_BEAT_MAX_LOOP_INTERVAL = 2
+CELERY_DB_REUSE_MAX = 1_000  # tasks; SQLite parses its whole schema for each new connection
 CELERY_TASK_IGNORE_RESULT = True
 CELERY_RESULT_EXPIRES = None
 CELERY_WORKER_CONSUMER = "txstore.server.worker.consumer:Consumer"

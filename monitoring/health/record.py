@@ -22,6 +22,7 @@ RESULT_RETENTION = timedelta(days=1)
 HOURLY_RESULT_RETENTION = timedelta(days=30)
 EVENT_RETENTION = timedelta(days=365)
 DELETE_BATCH = 500
+STATE_FIELDS = ("state", "since", "message", "value", "recent")
 
 
 @dataclass(frozen=True)
@@ -50,11 +51,9 @@ def last_id(check: str) -> int:
     return last.pk if last else 0
 
 
-def load_states(check: str, *, for_update: bool = False) -> dict[str, states.SubjectState]:
+def load_states(check: str) -> dict[str, states.SubjectState]:
     """Returns the state of each subject of a check."""
-    rows = CheckState.objects.filter(check_name=check).order_by("subject")  # a fixed lock order prevents deadlocks
-    if for_update:
-        rows = rows.select_for_update()
+    rows = CheckState.objects.filter(check_name=check).order_by("subject")
     return {row.subject: _from_row(row) for row in rows}
 
 
@@ -78,7 +77,7 @@ def record(
     with transaction.atomic():
         if not _save_result(run, samples):
             return []
-        before = load_states(run.check, for_update=True)  # locks the rows against concurrent runs
+        before = load_states(run.check)  # no other run can change them now, because SQLite has one writer
         if _is_superseded(run):
             samples, is_partial = [sample for sample in samples if sample.conclusive and sample.state == FAIL], True
         after, changes = states.apply_samples(before, samples, run.at, consecutive)
@@ -113,10 +112,14 @@ def _is_superseded(run: CheckRun) -> bool:
 
 def _save_states(check: str, before: dict[str, states.SubjectState], after: dict[str, states.SubjectState]) -> None:
     """Writes only the states that have changed."""
+    changed = []
     for subject, subject_state in after.items():
         if before.get(subject) != subject_state:
             fields = asdict(subject_state) | {"recent": " ".join(subject_state.recent)}
-            CheckState.objects.update_or_create(check_name=check, subject=subject, defaults=fields)
+            changed.append(CheckState(check_name=check, subject=subject, **fields))
+    CheckState.objects.bulk_create(
+        changed, update_conflicts=True, unique_fields=["check_name", "subject"], update_fields=STATE_FIELDS
+    )
     if removed := before.keys() - after.keys():
         CheckState.objects.filter(check_name=check, subject__in=removed).delete()
 

@@ -24,6 +24,7 @@ from txstore.errors import StoreError
 from txstore.server.launcher.database import wait_until_migrated
 
 CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
+POLL_S = 1.0  # the least time between two questions whether the schedule has changed
 STANDBY_S, RETRY_S = 0.1, 60.0
 
 logger = logging.getLogger(__name__)
@@ -66,6 +67,14 @@ class Scheduler(DatabaseScheduler):
 
     Entry = Entry
     _offset_s: float | None = None
+    _next_poll_at = 0.0
+
+    def schedule_changed(self) -> bool:
+        """Celery asks for each task that is due, and each answer takes a new connection to the database."""
+        if time.monotonic() < self._next_poll_at:
+            return False
+        self._next_poll_at = time.monotonic() + POLL_S
+        return bool(super().schedule_changed())
 
     def setup_schedule(self) -> None:
         wait_until_migrated()
