@@ -319,6 +319,17 @@ def test_many_costly_callers_get_no_more_time_than_a_few(callers: int) -> None:
     assert harness.refused["dora"] == 0
 
 
+def test_a_few_slow_requests_of_a_light_caller_do_not_add_up_during_an_attack() -> None:
+    harness = ThrottleHarness(**{f"user {number}": 5 * CHEAP_S for number in range(40)})
+    for second in range(60):
+        harness.run(1)
+        for cpu_s in [CHEAP_S / 10] * 10 + [3 * CHEAP_S]:
+            assert harness.throttle.may_begin("dora"), second
+            harness.throttle.on_begin("dora")
+            harness.throttle.charge("dora", cpu_s)
+        harness.throttle.observe_lag(100 * TARGET_LAG_S)
+
+
 def test_costly_requests_do_not_start_together() -> None:
     harness = ThrottleHarness()
     throttle = harness.throttle

@@ -336,7 +336,7 @@ TARGET_LAG_S = 0.01
 # The rate shrinks by this factor for each TARGET_LAG_S of lag, or else grows by this much.
 RATE_DECREASE, RATE_INCREASE = 0.9, 0.004
 MIN_RATE, MAX_RATE = 0.05, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
-CHEAP_S = 0.01  # the allowance covers only requests that take no longer
+CHEAP_S = 0.01  # the allowance is for callers whose requests take less on average
 ALLOWANCE = 0.1  # a user's CPU seconds per second, which are about 50 point reads
 ANONYMOUS_ALLOWANCE = 0.01  # the same for an address without credentials, of which an attacker can have many
 DECAY_S = 1.0  # the time constant with which the use of an allowance is forgotten
@@ -373,11 +373,14 @@ class CpuThrottle:
         """Adds the CPU time of one request."""
         if caller in self._average_s:
             self._average_s[caller] += (cpu_s - self._average_s[caller]) / 8
-        allowed = self._usage.get(caller, 0.0) + cpu_s
-        if cpu_s <= CHEAP_S and allowed <= allowance * DECAY_S:
-            self._usage[caller] = allowed
-        else:
-            self._ledger.add(caller, cpu_s)
+        covered_s = 0.0
+        if self._average_s.get(caller, cpu_s) < CHEAP_S:
+            # The allowance pays old debt too. During an attack, the shared rate would take minutes for that.
+            used_s = self._usage.get(caller, 0.0)
+            covered_s = min(cpu_s + self._ledger.debt(caller), allowance * DECAY_S - used_s)
+            self._usage[caller] = used_s + covered_s
+        self._ledger.add(caller, cpu_s - covered_s)
+        if cpu_s > covered_s:
             if is_admin:
                 self._admins.add(caller)
             else:

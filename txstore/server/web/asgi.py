@@ -15,6 +15,7 @@ import asyncio
 import gc
 import logging
 import sys
+import threading
 import time
 import traceback
 from _thread import start_new_thread
@@ -83,12 +84,32 @@ GC_THRESHOLDS = 2_000, 5, 40  # a full collection stops all requests, for 0.1 s 
 MAX_GARBAGE_BYTES = 128 << 20
 
 
+class RequestClock(threading.local):
+    """Counts each thread's CPU time without garbage collections, because any caller may have left that garbage."""
+
+    _collecting_s = 0.0
+    _collection_began = 0.0
+
+    def seconds(self) -> float:
+        return time.thread_time() - self._collecting_s
+
+    def on_collection(self, phase: str, info: object) -> None:
+        if phase == "start":
+            self._collection_began = time.thread_time()
+        else:
+            self._collecting_s += time.thread_time() - self._collection_began
+
+
+_request_clock = RequestClock()
+
+
 def freeze_loaded_objects() -> None:
     """Excludes everything loaded so far from collections, and raises Python's thresholds."""
     get_resolver().url_patterns  # noqa: B018  (loads all pages)
     gc.collect()
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
+    gc.callbacks.append(_request_clock.on_collection)
 
 
 class GcTrigger:
@@ -241,7 +262,7 @@ class AsgiApplication:
         """Runs the job in a thread."""
         environ: dict[str, Any] = {}
         response = None
-        start = time.thread_time()
+        start = _request_clock.seconds()
         try:
             with job.cancel_scope:
                 response = job.handler(job, environ)
@@ -250,7 +271,7 @@ class AsgiApplication:
         except Exception:  # this is a bug of the server, because Django handles the errors of its views
             logger.exception("%s %s failed", job.scope["method"], job.scope["path"])
             response = problem(internal_error_info(job.scope["method"]))
-        loop.call_soon_threadsafe(self._on_done, job, response, environ, time.thread_time() - start)
+        loop.call_soon_threadsafe(self._on_done, job, response, environ, _request_clock.seconds() - start)
 
     def _on_done(self, job: HttpJob, response: RawResponse | None, environ: dict[str, Any], cpu_s: float) -> None:
         """Finishes the job on the event loop."""
