@@ -339,6 +339,7 @@ def test_costly_requests_do_not_start_together() -> None:
     throttle.observe_lag(2 * TARGET_LAG_S)
     throttle.on_begin("anna")
     assert [throttle.may_begin(caller) for caller in ("anna", "ben", "dora", "new")] == [False, False, True, True]
+    assert throttle.may_begin("ben", "another queue")
     throttle.on_begin("new")
     assert not throttle.may_begin("new"), "its first request has not ended"
     harness.now += MAX_GAP_S

@@ -365,7 +365,7 @@ class CpuThrottle:
         self._usage: dict[str, float] = {}  # the recent use of each caller's allowance
         self._ledger = UsageLedger(MAX_DEBT_S)
         self._average_s: dict[str, float] = {}  # the moving average of the CPU time of each caller's requests
-        self._next_paced_at = 0.0
+        self._next_paced_at: dict[object, float] = {}  # by queue, so that none can starve another
         self._admins = set[str]()  # the callers whose latest debt is for a page of the admin
         self.is_throttling = False  # there are several callers, and the event loop has lagged recently
 
@@ -386,17 +386,17 @@ class CpuThrottle:
             else:
                 self._admins.discard(caller)
 
-    def may_begin(self, caller: str) -> bool:
+    def may_begin(self, caller: str, queue: object = None) -> bool:
         """Returns whether the caller's next request may start now."""
         if not self.is_throttling:
             return True
-        if self._is_paced(caller) and self._clock() < self._next_paced_at:
+        if self._is_paced(caller) and self._clock() < self._next_paced_at.get(queue, 0.0):
             return False
         return self._ledger.debt(caller) <= CREDIT_S
 
-    def on_begin(self, caller: str) -> None:
+    def on_begin(self, caller: str, queue: object = None) -> None:
         if self._is_paced(caller):
-            self._next_paced_at = self._clock() + min(MAX_GAP_S, CHEAP_S / self._rate)
+            self._next_paced_at[queue] = self._clock() + min(MAX_GAP_S, CHEAP_S / self._rate)
         self._average_s.setdefault(caller, CHEAP_S)
         if len(self._average_s) > MAX_CACHED_CALLERS:
             del self._average_s[next(iter(self._average_s))]

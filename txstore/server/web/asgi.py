@@ -135,10 +135,11 @@ class AsgiApplication:
         self._shared_jobs: dict[tuple[Any, ...], HttpJob] = {}  # the latest request for each shared answer
         self._throttle, self._switch_interval_s = CpuThrottle(), sys.getswitchinterval()
         self._jobs, self._is_monitoring = 0, False
-        may_begin = self._throttle.may_begin
-        self._users, self._pages = self._new_queue(limits.threads, may_begin), self._new_queue(PAGE_THREADS, may_begin)
-        self._anonymous_pages, self._anonymous_api = (self._new_queue(ANONYMOUS_THREADS, may_begin) for _ in range(2))
-        self._health = self._new_queue(HEALTH_THREADS, lambda _: True)
+        self._users = self._new_queue(limits.threads)
+        self._pages = self._new_queue(PAGE_THREADS)
+        self._anonymous_pages = self._new_queue(ANONYMOUS_THREADS)
+        self._anonymous_api = self._new_queue(ANONYMOUS_THREADS)
+        self._health = self._new_queue(HEALTH_THREADS)
         self._threads, self._gc_trigger, self._streams = ThreadPool(), GcTrigger(), sse.EventStreams(limits)
         queues = (self._users, self._pages, self._anonymous_pages, self._anonymous_api, self._health)
         metrics.gauges["txstore_http_requests_waiting"] = lambda: sum(queue.waiting for queue in queues)
@@ -194,8 +195,12 @@ class AsgiApplication:
             self._jobs -= 1
         return job.caller, response
 
-    def _new_queue(self, threads: int, may_begin: Callable[[str], bool]) -> FairQueue[HttpJob]:
-        return FairQueue(threads, self._limits.threads_per_user, self._limits.queue_per_user, self._start, may_begin)
+    def _new_queue(self, threads: int) -> FairQueue[HttpJob]:
+        def may_begin(caller: str) -> bool:
+            return queue is self._health or self._throttle.may_begin(caller, queue)
+
+        queue = FairQueue(threads, self._limits.threads_per_user, self._limits.queue_per_user, self._start, may_begin)
+        return queue
 
     def _monitor_lag(self) -> None:
         """Keeps measuring the event loop's lag while there are requests."""
@@ -254,8 +259,7 @@ class AsgiApplication:
 
     def _start(self, job: HttpJob) -> None:
         job.begin()
-        if job.queue is not self._health:  # that queue is never held back
-            self._throttle.on_begin(job.caller.name)
+        self._throttle.on_begin(job.caller.name, job.queue)
         self._threads.run(partial(self._run, job, asyncio.get_running_loop()))
 
     def _run(self, job: HttpJob, loop: asyncio.AbstractEventLoop) -> None:
