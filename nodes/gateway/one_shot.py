@@ -14,7 +14,6 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -100,18 +99,6 @@ NEEDS_STEPS = "the statement needs more than one round, so it runs again in step
 AttemptOutcome = Committed | Aborted | KeyConflict | Unknown | Unreachable
 
 
-class RequestOwner(ABC):
-    """An SQL session offers this to its requests."""
-
-    @abstractmethod
-    def as_write(self, request: Request) -> Request:
-        """Adds what the session's writes need, after a SELECT has turned out to be one."""
-
-    @abstractmethod
-    def on_attempt(self, id: str) -> None:
-        """Learns the id of an attempt before any of its messages leaves."""
-
-
 class OneShotRequest:
     """A single-attempt request has `on_started`, which sends the attempt's id to the client or raises a StoreError."""
 
@@ -125,7 +112,7 @@ class OneShotRequest:
         self.read_id, self.begun_at = "", gateway.host.now  # for the list of running work
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
-        self.owner: RequestOwner | None = None
+        self.on_attempt: Callable[[str], None] | None = None  # gets each id before any of its messages leaves
         self.may_commit = True  # if not, a SELECT that writes or locks raises SelectWrites
         self.changer: SchemaChanger | None = None
         self.locking: LockingAccess | None = None
@@ -250,9 +237,6 @@ class OneShotRequest:
         self.kind = "write"
         self.snapshot = None
         self.request = replace_fields(self.request, statements=as_writes(self.request.statements, failure))
-        if self.owner is not None:
-            self.request = self.owner.as_write(self.request)
-            self._idempotency_key = idempotency_key_of(self.request, self.user)
 
     async def _use_pages(self) -> None:
         """A session reads a large result from its snapshot page by page, so that a dump needs no temporary files."""
@@ -542,8 +526,8 @@ class OneShotRequest:
         self._priority = self._priority or priorities.provisional_priority(txn)
         if self._on_started is not None:
             self._on_started(self.id)
-        if self.owner is not None:
-            self.owner.on_attempt(self.id)
+        if self.on_attempt is not None:
+            self.on_attempt(self.id)
         number = 1 if self._record is None else self._record.attempt + 1
         first = self.request.statements[0]
         is_routine = (

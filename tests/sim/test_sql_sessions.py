@@ -155,9 +155,8 @@ SET_KEY = "SET txstore.idempotency_key = '0197a0b1-0000-7000-8000-0000000000ff'"
         [parse("SELECT once(9)"), bind(results=(0, 0, 0)), execute(), SYNC],
         ["SET client_encoding = latin1", "SELECT once(9), chr(8364)"],
         ["COPY (SELECT once(9), point(1, 2)) TO STDOUT (FORMAT binary)"],
-        ["SET client_encoding = latin1", "SELECT once(9), chr(8364) FROM t WHERE id = 1 FOR UPDATE"],
     ],
-    ids=["binary", "formats", "encoding", "copy", "locking"],
+    ids=["binary", "formats", "encoding", "copy"],
 )
 def test_a_select_that_writes_does_not_hide_its_commit_behind_an_error(messages: list[bytes | str]) -> None:
     with two_sessions() as (cluster, session, other):
@@ -166,6 +165,28 @@ def test_a_select_that_writes_does_not_hide_its_commit_behind_an_error(messages:
         assert other.run("SELECT count(*) FROM t") == only(8)
         assert session.run(SET_KEY, *messages)[-1] == "08006"
         assert other.run("SELECT count(*) FROM t") == only(9)
+
+
+def test_a_select_that_locks_commits_only_after_its_rows_are_sent() -> None:
+    with two_sessions() as (cluster, session, other):
+        Client(cluster, 1).rounds(ONCE)
+        session.run("SET client_encoding = latin1")
+        assert session.run("SELECT once(9), chr(8364) FROM t WHERE id = 1 FOR UPDATE")[-1] == "22P05"
+        assert other.run("SELECT count(*) FROM t") == only(8)
+
+
+def test_no_write_escapes_the_idempotency_key() -> None:
+    with two_sessions() as (cluster, session, other):
+        Client(cluster, 1).rounds(ONCE)
+        session.run(SET_KEY)
+        for sql in ("SELECT 1; SELECT once(9)", "SELECT once(9); SELECT 1", "SELECT once(9) FROM t FOR UPDATE"):
+            assert session.run(sql)[-1] == "0A000"
+        assert session.run("BEGIN; SAVEPOINT a; SELECT once(9)")[-1] == "0A000"
+        session.run("ROLLBACK TO a; COMMIT")
+        assert other.run("SELECT count(*) FROM t") == only(8)
+        for each in (session, other):
+            assert each.run(SET_KEY, f"{BY_KEY} FOR UPDATE", ADD)[-2:] == ["SELECT 1", "UPDATE 1"]
+        assert other.run(BY_KEY) == only(1)
 
 
 def test_a_select_that_has_written_under_a_key_repeats_its_answer() -> None:

@@ -14,7 +14,7 @@ from nodes.gateway.base.restarts import Reason, with_restarts
 from nodes.gateway.base.tasks import Future, deadline_after
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
-from nodes.gateway.one_shot import OneShotRequest, RequestOwner
+from nodes.gateway.one_shot import OneShotRequest
 from nodes.gateway.sessions.base.scheduler import RunQueue
 from nodes.gateway.sessions.store.interrupts import Interrupts
 from txstore.errors import UNKNOWN, OutcomeUnknown, StoreError, Unavailable
@@ -26,6 +26,8 @@ from txstore.protocol.requests import ABORTED, COMMITTED, OpenTxnInfo, Reply, Re
 TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
 FENCE_MS = 1_000  # after its own time, a request has this long to learn its outcome
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.25
+
+OnAttempt = Callable[[str], None]
 
 _decode_results = msgspec.msgpack.Decoder(list[Result]).decode
 _decode_result = msgspec.msgpack.Decoder(Result).decode
@@ -40,15 +42,15 @@ class Requester:
         self.user = user
         self.interrupts = interrupts
 
-    async def submit(self, request: Request, owner: RequestOwner | None = None, may_commit: bool = True) -> Reply:
+    async def submit(self, request: Request, on_attempt: OnAttempt | None = None, may_commit: bool = True) -> Reply:
         """Runs a `OneShotRequest`. The reply's results are decoded."""
         tries = _Tries(self, request.timeout_ms)
-        return await with_restarts(partial(self._run, request, owner, may_commit, tries), tries.pause)
+        return await with_restarts(partial(self._run, request, on_attempt, may_commit, tries), tries.pause)
 
-    async def _run(self, request: Request, owner: RequestOwner | None, may_commit: bool, tries: _Tries) -> Reply:
+    async def _run(self, request: Request, on_attempt: OnAttempt | None, may_commit: bool, tries: _Tries) -> Reply:
         request.timeout_ms = tries.left_ms
         one_shot = OneShotRequest(self.gateway, request, self.user, tries.priority, None)
-        one_shot.owner = owner
+        one_shot.on_attempt = on_attempt
         one_shot.may_commit = may_commit
         done: Future[Reply] = Future()
         self.gateway.start(one_shot, done.resolve)

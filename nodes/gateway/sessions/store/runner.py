@@ -125,7 +125,8 @@ class SessionRunner:
             scope = self._scope_of(block)
             fetch = partial(self._run_one_shot, scope, command)
             if command.kind == READ and not scope.is_read_only:
-                run = self._run_keyed_select if self._transactions.has_idempotency_key() else self._run_select
+                may_use_key = self._settings[guc.IDEMPOTENCY_KEY] != "" and not command.locks_rows
+                run = self._run_keyed_select if may_use_key else self._run_select
                 fetch = partial(run, scope, command)
         shard = self._settings[guc.SHARD] if command.may_read_tables else ""
         if shard:
@@ -158,6 +159,8 @@ class SessionRunner:
 
     async def _run_keyed_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> list[Result]:
         """A function that has written under the idempotency key may not write when it is called again."""
+        if statement.writes:
+            return await self._write(Request([statement], self._settings.timeout_ms), [command])
         outcome: list[Result] | BadRequest
         try:
             outcome = await self._run_one_shot(scope, command, statement)
@@ -184,9 +187,6 @@ class SessionRunner:
             request.max_staleness_ms = int(settings[guc.STALENESS])
         request.needs_snapshot_ts = is_read_only and (scope is self._transactions.block or statement.page is not None)
         reply = await self._transactions.submit(request, [command])
-        if reply.id:  # it has locked or written
-            statement.writes = True
-            self._on_committed(reply)
         results = result_sets.results_of(reply)
         has_pages = bool(results[0].next) and not results[0].next.startswith(SPOOLED)
         if not scope.snapshot and reply.shards and (request.needs_snapshot_ts or has_pages):
@@ -194,10 +194,9 @@ class SessionRunner:
         return results
 
     async def _write(self, request: Request, commands: Sequence[SqlCommand]) -> list[Result]:
-        request = self._transactions.as_write(request)
         is_ddl = commands[0].kind == DDL
-        if is_ddl:
-            request.conditions = []
+        conditions = [] if is_ddl else self._locks.fence
+        request = replace(request, key=self._settings[guc.IDEMPOTENCY_KEY], conditions=conditions)
         reply = await self._transactions.submit(request, commands)
         self._on_committed(reply)
         return (reply.results or [Result() for _ in commands]) if is_ddl else result_sets.results_of(reply)
@@ -385,7 +384,7 @@ class SessionRunner:
             block.has_deferred_triggers |= kind == effects.DEFERS
             block.has_changed_schema |= kind == effects.CHANGED_SCHEMA
             self._transactions.write_count += 1
-            self._locks.keep_for_transaction()
+            self._transactions.on_write()
 
     async def _apply_to_session(self, command: SqlCommand, effect: Effect) -> None:
         """The session has limits that the embedded PostgreSQL does not check."""

@@ -13,13 +13,11 @@ from sys import getsizeof
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.tasks import Future, deadline_after
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
-from nodes.gateway.one_shot import RequestOwner
 from nodes.gateway.sessions.base.channel import Channel
 from nodes.gateway.sessions.base.users import UserState
 from nodes.gateway.sessions.store.advisory_locks import AdvisoryLocks
@@ -105,7 +103,7 @@ class TransactionBlock(ReadScope):
         self.notify_actions: list[NotifyAction] = []
 
 
-class Transactions(RequestOwner):
+class Transactions:
     """Holds the transactions of one session. `requester` serves its statements, and `background` what goes on beside
     them. The methods raise StoreError."""
 
@@ -146,22 +144,13 @@ class Transactions(RequestOwner):
             if reads_catalogs:
                 answer = self.user.link.call(ReadCatalogs(self.user.account.id, request))
                 return msgspec.convert(await self.interrupts.wait(answer, answer.cancel), Reply)
-            may_commit = commands[0].kind != READ or self.has_idempotency_key()
-            return await self.requester.submit(request, self, may_commit)
+            may_commit = commands[0].kind != READ or bool(request.key)
+            return await self.requester.submit(request, self._channel.announce, may_commit)
         except StoreError as error:
             raise commands[max(0, min(error.info.statement, len(commands) - 1))].locate_error(error) from None
         finally:
             if needs_permit:
                 self.user.requests.release()
-
-    def has_idempotency_key(self) -> bool:
-        return bool(self.settings[guc.IDEMPOTENCY_KEY])
-
-    def as_write(self, request: Request) -> Request:
-        return replace(request, key=self.settings[guc.IDEMPOTENCY_KEY], conditions=self.locks.fence)
-
-    def on_attempt(self, id: str) -> None:
-        self._channel.announce(id)
 
     def on_committed(self, id: str) -> None:
         self.interrupts.clear_pending()
@@ -179,13 +168,17 @@ class Transactions(RequestOwner):
 
     # -- the interactive transaction
 
+    def on_write(self) -> None:
+        """Raises an error if the client expects an idempotency key to protect this write."""
+        self.locks.keep_for_transaction()
+        if self.settings[guc.IDEMPOTENCY_KEY]:
+            hint = "Send its statements in one query without parameters, or one statement without RETURNING."
+            raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
+
     async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
         self.require_writer()  # the user may have lost that right since BEGIN
         if command.kind != READ:
-            self.locks.keep_for_transaction()
-        if self.settings[guc.IDEMPOTENCY_KEY] and command.kind != READ:
-            hint = "Send its statements in one query without parameters, or one statement without RETURNING."
-            raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
+            self.on_write()
         _check_size([statement])
         try:
             self.interrupts.begin_request()
