@@ -32,7 +32,7 @@ FLOODS = {
         for format in ("text", "csv")
     },
 }
-MEMORY_HOGS = {  # these many connections together exceed a user's memory
+MEMORY_HOGS = {  # these many connections together exceed a user's memory in one node
     "many statements": (12, query("SELECT pg_sleep(600);" + "END;" * 49_000)),
     "an unread result": (8, parse(WIDE) + bind() + execute(max_rows=2**31 - 1) + SYNC),
     "an unfinished row": (40, query("COPY t FROM STDIN") + framed(b"d", b"x" * 7_900_000)),
@@ -82,7 +82,7 @@ def test_what_a_connection_holds_while_it_waits_counts_for_its_user(server: SqlS
     eventually(lambda: not is_refused(server))
     with ExitStack() as stack:
         sockets = []
-        for _ in range(count):
+        for _ in range(count * len(server.cluster.node_ids)):
             raw = stack.enter_context(closing(RawConnection(stack.enter_context(closing(server.connect())))))
             with suppress(ConnectionError):  # the server ends a connection whose message no longer fits
                 raw.socket.sendall(memory_hog)

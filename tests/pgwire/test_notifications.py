@@ -108,12 +108,12 @@ def test_a_notification_commits_with_the_writes_and_waits_for_an_open_transactio
 
 
 @pytest.mark.long
-def test_listeners_of_another_server_miss_nothing_when_a_node_is_killed(tmp_path: Path) -> None:
+def test_listeners_of_another_server_miss_nothing_when_another_node_is_killed(tmp_path: Path) -> None:
     with (
         serve_sql(tmp_path, shards=3) as server,
         SqlServer(server.cluster) as other,
-        other.connect() as listener,
-        server.connect() as sender,
+        other.connect_avoiding(1) as listener,
+        server.connect_avoiding(1) as sender,
     ):
         listener.execute("LISTEN numbers")
         numbers, sent = itertools.count(), list[int]()

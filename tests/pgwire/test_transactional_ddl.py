@@ -35,14 +35,19 @@ def start_migration(server: SqlServer, app: str) -> Popen[str]:
     return Popen(command, cwd=ROOT, env=server.environment(), stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True)
 
 
-@pytest.mark.parametrize(("app", "error"), [("fail", "RuntimeError"), long("kill", "SerializationFailure")])
-def test_a_django_migration_happens_completely_or_not_at_all(server: SqlServer, connection, app: str, error) -> None:
-    def state() -> list[Any]:
-        names = rows(connection, "SELECT relname FROM pg_class WHERE relname ^@ %s ORDER BY 1", f"{app}_")
-        return [names, rows(connection, f"TABLE {app}_person ORDER BY id")]
+@pytest.mark.parametrize(("app", "error"), [("fail", "RuntimeError"), long("kill", "AdminShutdown")])
+def test_a_django_migration_happens_completely_or_not_at_all(server: SqlServer, app: str, error) -> None:
+    def run(sql: str, *params: Any) -> list[Any]:
+        with server.connect() as connection:  # a lasting one could be in the node that is killed
+            cursor = connection.execute(sql, params or None)
+            return cursor.fetchall() if cursor.description else []
 
-    connection.execute(f"CREATE TABLE {app}_person (id int PRIMARY KEY, town text NOT NULL)")
-    connection.execute(f"INSERT INTO {app}_person VALUES (1, 'Bern'), (2, 'Oslo'), (3, 'Bern')")
+    def state() -> list[Any]:
+        names = run("SELECT relname FROM pg_class WHERE relname ^@ %s ORDER BY 1", f"{app}_")
+        return [names, run(f"TABLE {app}_person ORDER BY id")]
+
+    run(f"CREATE TABLE {app}_person (id int PRIMARY KEY, town text NOT NULL)")
+    run(f"INSERT INTO {app}_person VALUES (1, 'Bern'), (2, 'Oslo'), (3, 'Bern')")
     before, applied = state(), f"SELECT name FROM django_migrations WHERE app = '{app}'"
     with start_migration(server, app) as migration:
         txn = migration.stdout.readline().strip()
@@ -51,14 +56,14 @@ def test_a_django_migration_happens_completely_or_not_at_all(server: SqlServer, 
         if app == "kill":
             server.cluster.kill(node_of(from_text(txn)))
         assert error in migration.communicate(f"{app}\n", 3 * TIMEOUT_S)[1]
-    server.cluster.wait_ready()
-    assert (state(), rows(connection, applied)) == (before, [])
+    server.cluster.stabilize()
+    assert (state(), run(applied)) == (before, [])
     with start_migration(server, app) as migration:
         assert migration.communicate("\n", 3 * TIMEOUT_S)[1] == ""
     joined = f"SELECT p.id, name FROM {app}_person AS p JOIN {app}_town AS t ON t.id = home_id ORDER BY 1"
-    assert (rows(connection, joined), rows(connection, applied)) == (before[1], [("0002_towns",)])
+    assert (run(joined), run(applied)) == (before[1], [("0002_towns",)])
     with pytest.raises(errors.ForeignKeyViolation):
-        connection.execute(f"INSERT INTO {app}_person VALUES (4, 99)")
+        run(f"INSERT INTO {app}_person VALUES (4, 99)")
 
 
 def test_a_query_or_a_pipeline_that_fails_undoes_its_schema_changes(connection: Connection) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import re
 import socket
 import uuid
 from collections.abc import Callable
@@ -82,23 +83,35 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
     """Each answer must be true: a transfer is in the ledger exactly if its client learns that it committed."""
     connection.execute(f"CREATE TABLE {table}_ledger (id uuid PRIMARY KEY)")
     committed, is_done = set[uuid.UUID](), []
+    fences: dict[uuid.UUID, str] = {}  # the query that tells the outcome, from the error
 
-    def transfer(seed: int) -> None:
-        with server.connect() as session:
-            random = Random(seed)
-            while not is_done:
-                id, (source, target) = uuid.uuid4(), random.sample(range(1, 11), 2)
-                try:
-                    with session.transaction():
-                        session.execute(f"UPDATE {table} SET balance = balance - 1 WHERE id = %s", [source])
-                        session.execute(f"UPDATE {table} SET balance = balance + 1 WHERE id = %s", [target])
-                        session.execute(f"INSERT INTO {table}_ledger VALUES (%s)", [id])
-                except (errors.SerializationFailure, errors.DeadlockDetected):
-                    continue
-                committed.add(id)
+    def transfer(session: Connection, random: Random) -> None:
+        id = uuid.uuid4()
+        source, target = random.sample(range(1, 11), 2)
+        has_sent_commit = False
+        try:
+            with session.transaction():
+                session.execute(f"UPDATE {table} SET balance = balance - 1 WHERE id = %s", [source])
+                session.execute(f"UPDATE {table} SET balance = balance + 1 WHERE id = %s", [target])
+                session.execute(f"INSERT INTO {table}_ledger VALUES (%s)", [id])
+                has_sent_commit = True
+        except (errors.SerializationFailure, errors.DeadlockDetected, errors.AdminShutdown):
+            return
+        except errors.TransactionResolutionUnknown as error:
+            if has_sent_commit:
+                fences[id] = re.findall(r"SELECT txstore.fence\('\w+'\)", error.diag.message_hint)[0]
+        else:
+            committed.add(id)
+
+    def work(seed: int) -> None:
+        random = Random(seed)
+        while not is_done:
+            with closing(server.connect()) as session:
+                while not is_done and not session.closed:
+                    transfer(session, random)
 
     with ThreadPoolExecutor(4) as pool:
-        workers = [pool.submit(transfer, seed) for seed in range(4)]
+        workers = [pool.submit(work, seed) for seed in range(4)]
         try:
             for node in (*server.cluster.node_ids, 0):
                 wanted = len(committed) + 20
@@ -110,8 +123,11 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
             is_done.append(True)
         for each in workers:
             each.result()
-    assert {id for (id,) in connection.execute(f"TABLE {table}_ledger")} == committed
-    assert scalar(connection, f"SELECT sum(balance) FROM {table}") == 1000
+    server.cluster.stabilize()
+    with server.connect() as auditor:
+        committed.update(id for id, fence in fences.items() if scalar(auditor, fence) == "committed")
+        assert {id for (id,) in auditor.execute(f"TABLE {table}_ledger")} == committed
+        assert scalar(auditor, f"SELECT sum(balance) FROM {table}") == 1000
 
 
 def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None:

@@ -44,7 +44,7 @@ def test_asyncpg_writes_and_reads_them_as_on_postgresql(server: SqlServer, datab
 
 @pytest.mark.long
 def test_an_id_lasts_on_every_node_until_its_type_is_dropped(tmp_path: Path) -> None:
-    with serve_sql(tmp_path, shards=1) as server, server.connect() as connection:
+    with serve_sql(tmp_path, shards=1) as server, server.connect_avoiding(1) as connection:
         connection.execute("CREATE TYPE mood AS ENUM ('fine'); CREATE TABLE t (id int PRIMARY KEY, mood mood)")
         info = EnumInfo.fetch(connection, "mood")
         connection.execute("ALTER TYPE mood ADD VALUE 'cross'")

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from tests.support.cluster import HOST, ROOT, LocalCluster, free_ports, running_
 from tests.support.processes import die_with_parent
 from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
+from txstore.protocol import ids
 
 PASSWORD = "pa\u00adssw\u00f6rd \u2168"  # SASLprep drops the soft hyphen, and turns the numeral into IX
 _CREATE_USERS = f"""
@@ -65,6 +67,17 @@ class SqlServer:
 
     def connect(self, user: str = "admin", **options: Any) -> psycopg.Connection[Any]:
         return psycopg.connect(**{**self.options(user), "autocommit": True, **options})
+
+    def connect_avoiding(self, node: int) -> psycopg.Connection[Any]:
+        """Returns a connection whose session lives in another node, and so outlasts this one."""
+        with ExitStack() as unwanted:
+            while True:
+                connection = self.connect()
+                connection.execute("NOTIFY nobody")
+                ((txn,),) = connection.execute("SHOW txstore.last_transaction")
+                if ids.node_of(ids.from_text(txn)) != node:
+                    return connection
+                unwanted.enter_context(connection)  # it stays open, so that this node fills up
 
     def environment(self) -> dict[str, str]:
         """Returns the variables with which PostgreSQL's programs connect."""

@@ -260,7 +260,10 @@ def test_all_databases_are_restored_or_one_that_was_dropped(
     assert "the database @gone#" in command(source, "--list", "--time", str(drop.commit_ts))
     drop_everything(source)
     restore_from(source, archive, Target(drop.commit_ts))
-    assert (source.databases("gone"), source.databases("sold")[0].settings) == ([], {"search_path": 's, "A"'})
+    assert (source.databases("gone"), source.databases("sold")[0].settings) == (
+        [],
+        {"default_transaction_isolation": "read committed", "search_path": 's, "A"'},
+    )
     assert list(sold.query("SELECT has_table_privilege('public', 's.t', 'SELECT')")) == [[True]]
     command(source, "--before", drop.id, "--database", "gone", "--as", "back")
     assert (state_of(sold), state_of(source.in_database("back"))) == before
