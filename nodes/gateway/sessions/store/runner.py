@@ -153,7 +153,7 @@ class SessionRunner:
 
     def _run_select(self, scope: ReadScope, command: SqlCommand, statement: Statement) -> Awaitable[list[Result]]:
         """If it writes or locks, it needs a transaction, because sending its rows can still fail."""
-        if statement.writes:
+        if statement.writes or command.locks_rows:
             return self._transactions.run_step(self._transactions.current_block(), command, statement)
         return self._run_one_shot(scope, command, statement)
 
