@@ -7,13 +7,14 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from pathlib import Path
 
 import psycopg
 import pytest
 
 from nodes.pgwire.messages import framed
 from tests.pgwire.raw import SYNC, RawConnection, bind, describe, execute, parse, query
-from tests.support.sql_server import SqlServer
+from tests.support.sql_server import SqlServer, serve_sql
 from tests.support.waiting import eventually
 
 ARRAY = "SELECT string_to_array(repeat('::,', 100000) || '::', ',')::inet[]"
@@ -33,7 +34,7 @@ FLOODS = {
     },
 }
 MEMORY_HOGS = {  # these many connections together exceed a user's memory in one node
-    "many statements": (12, query("SELECT pg_sleep(600);" + "END;" * 49_000)),
+    "many statements": (12, query("SELECT pg_advisory_lock(1);" + "END;" * 49_000)),
     "an unread result": (8, parse(WIDE) + bind() + execute(max_rows=2**31 - 1) + SYNC),
     "an unfinished row": (40, query("COPY t FROM STDIN") + framed(b"d", b"x" * 7_900_000)),
 }
@@ -77,12 +78,15 @@ def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) ->
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", MEMORY_HOGS)
-def test_what_a_connection_holds_while_it_waits_counts_for_its_user(server: SqlServer, name: str) -> None:
+def test_what_a_connection_holds_while_it_waits_counts_for_its_user(tmp_path: Path, name: str) -> None:
     count, memory_hog = MEMORY_HOGS[name]
-    eventually(lambda: not is_refused(server))
-    with ExitStack() as stack:
+    with serve_sql(tmp_path, nodes=1, replicas=1, shards=1) as server, ExitStack() as stack:
+        holder = stack.enter_context(server.connect())
+        holder.execute("CREATE TABLE t (v text)")
+        holder.execute("SELECT pg_advisory_lock(1)")
+        assert not is_refused(server)
         sockets = []
-        for _ in range(count * len(server.cluster.node_ids)):
+        for _ in range(count):
             raw = stack.enter_context(closing(RawConnection(stack.enter_context(closing(server.connect())))))
             with suppress(ConnectionError):  # the server ends a connection whose message no longer fits
                 raw.socket.sendall(memory_hog)
