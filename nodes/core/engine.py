@@ -245,7 +245,7 @@ class Evaluator(Protocol):
         """
 
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
-        """Runs `fragment.snapshot_sql` at `ts` in its own local transaction. Raises StoreError if the statement fails,
+        """Runs `fragment.snapshot_sql` at `ts`, between local transactions. Raises StoreError if the statement fails,
         its result is too large, or `ts` is below the horizon. Raises BudgetExceeded like `evaluate`."""
 
     def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import pytest
 from nodes.core.engine import Watermarks
 from nodes.sql.schema import AddColumns, ColumnDef, CreateTable, DropTable, Fragment, Image, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
-from nodes.storage.sqlite.tables import DROP_BATCH_TABLES, close_empty_tables
+from nodes.storage.sqlite.tables import DROP_BATCH_TABLES
 from nodes.storage.sqlite.view import StoreView
 from tests.storage.bank import apply, collect_garbage, commits, define, is_intact
 
@@ -26,7 +25,7 @@ def notes(id: int, *more: ColumnDef) -> TableDef:
 
 
 def read(
-    engine: SqliteEngine, table: int, ts: int = 1_000, column: str = "body", budget_ms: float = 0
+    engine: SqliteEngine | StoreView, table: int, ts: int = 1_000, column: str = "body", budget_ms: float = 0
 ) -> list[list[object]]:
     sql = f"SELECT id, {column} FROM t{table}_1 WHERE _ts <= ?1 UNION ALL SELECT id, {column} FROM t{table}_1__history"
     fragment = Fragment(0, "", [], [(table, table)], [], False, f"{sql} WHERE _ts <= ?1 AND ?1 < _end")
@@ -113,23 +112,18 @@ def test_a_column_can_be_added_to_a_table_without_rows(engine: SqliteEngine) -> 
     assert is_intact(engine)
 
 
-def test_readers_in_other_threads_see_the_first_row_when_it_is_committed(tmp_path: Path) -> None:
+def test_a_worker_sees_the_first_row_when_it_is_committed(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path / "s1.db")
     define(engine, CreateTable(notes(FIRST)), 10)
+    view = StoreView(tmp_path / "s1.db")
     seen: list[list[list[object]]] = []
-
-    def read_table() -> None:
-        seen.append(read(engine, FIRST))
-        close_empty_tables()
-
     for _ in range(2):
         engine.begin()
         engine.install([Image(FIRST, None, 0, [len(seen), "x"])], 20)
-        thread = threading.Thread(target=read_table)
-        thread.start()
-        thread.join()
+        seen.append(read(view, FIRST))
         engine.commit()
     assert seen == [[], [[0, "x"]]]
+    view.close()
     engine.close()
 
 

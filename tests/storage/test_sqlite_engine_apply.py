@@ -5,14 +5,13 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import apsw
 import pytest
 
-from nodes.sql.schema import ColumnDef, CreateTable, Fragment, Image, TableDef
+from nodes.sql.schema import UNCOMMITTED, ColumnDef, CreateTable, Fragment, Image, TableDef
 from nodes.storage.sqlite.engine import SqliteEngine
 from tests.storage.bank import (
     ACCOUNTS,
@@ -202,21 +201,10 @@ def test_a_read_of_no_table_takes_no_timestamp(engine: SqliteEngine) -> None:
     assert engine.read(Fragment(0, "", [7], [], [], False, "SELECT ?1 + 1"), 10).rows == [[8]]
 
 
-def test_reads_of_a_file_run_in_other_threads_and_see_only_what_is_committed(tmp_path: Path) -> None:
+def test_a_read_sees_nothing_of_the_evaluations_on_its_connection(tmp_path: Path) -> None:
     engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
-    seen: list[object] = []
-
-    def read() -> None:
-        seen.append(rows_at(engine, 50))
-
-    for _ in range(2):
-        engine.begin()
-        engine.install([Image(2, None, 0, [2 + len(seen), 0, None])], 20)
-        thread = threading.Thread(target=read)
-        thread.start()
-        thread.join()
-        engine.commit()
-    assert seen == [[[1, 100, None]], [[1, 100, None], [2, 0, None]]]
+    assert engine.evaluate([], [Image(2, None, 0, [2, 0, None])]).error is None
+    assert rows_at(engine, UNCOMMITTED) == [[1, 100, None]]
     engine.close()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["s1.db"]
 

@@ -99,8 +99,8 @@ def _readable(table: str, column: str) -> bool:
 
 RESULT_ROWS, RESULT_BYTES = 10_000, MAX_MESSAGE_BYTES
 
-_STATEMENT_CACHE_SIZE = 256
-_WRITER_CACHE_KIB, _READER_CACHE_KIB = 4_096, 1_024
+_STATEMENT_CACHE_SIZE = 512
+_CACHE_KIB = 5_120
 _CHECKPOINT_PAGES = 4_000  # 16 MiB of WAL: a checkpoint syncs, so it should be rare
 _WAL_KEPT_BYTES = 32 << 20
 _BUSY_MS = 5_000
@@ -195,25 +195,20 @@ class SqliteConnection:
         self.db.close(True)
 
 
-def open_file(path: Path | None, clock: Callable[[], float], *, reader: bool = False) -> SqliteConnection:
+def open_file(path: Path | None, clock: Callable[[], float]) -> SqliteConnection:
     """Opens a replica's file, or an in-memory database. Raises ReplicaStopped if the file cannot be read."""
-    flags = apsw.SQLITE_OPEN_READWRITE | (0 if reader else apsw.SQLITE_OPEN_CREATE)
     try:
-        db = apsw.Connection(str(path or ":memory:"), flags=flags, statementcachesize=_STATEMENT_CACHE_SIZE)
+        db = apsw.Connection(str(path or ":memory:"), statementcachesize=_STATEMENT_CACHE_SIZE)
     except STORAGE_ERRORS as error:
         raise storage_error(error, path) from error
     try:
-        if not reader:
-            if path is not None:
-                enable_checksums(db)
-            db.pragma("journal_mode", "wal")
-            db.pragma("synchronous", "NORMAL")
-            db.pragma("journal_size_limit", _WAL_KEPT_BYTES)
-            db.wal_autocheckpoint(_CHECKPOINT_PAGES)
-        db.pragma("cache_size", -(_READER_CACHE_KIB if reader else _WRITER_CACHE_KIB))
-        db.pragma("query_only", reader)
-        if reader:
-            require_checksums(db)
+        if path is not None:
+            enable_checksums(db)
+        db.pragma("journal_mode", "wal")
+        db.pragma("synchronous", "NORMAL")
+        db.pragma("journal_size_limit", _WAL_KEPT_BYTES)
+        db.wal_autocheckpoint(_CHECKPOINT_PAGES)
+        db.pragma("cache_size", -_CACHE_KIB)
     except (*STORAGE_ERRORS, ReplicaStopped) as error:
         db.close(True)
         raise storage_error(error, path) from error
@@ -236,7 +231,7 @@ def open_attached(path: Path) -> SqliteConnection:
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
     db = apsw.Connection(":memory:", flags=flags, statementcachesize=_STATEMENT_CACHE_SIZE)
     db.execute("ATTACH ? AS store", (f"{path.absolute().as_uri()}?mode=ro",))
-    db.execute(f"PRAGMA store.cache_size = -{_WRITER_CACHE_KIB}")
+    db.execute(f"PRAGMA store.cache_size = -{_CACHE_KIB}")
     require_checksums(db, "store")
     return SqliteConnection(db, time.monotonic)
 

@@ -1,6 +1,6 @@
 """Implements `Engine` with one SQLite database per shard replica, through apsw (docs/architecture/4-engine.md).
 
-One connection both applies and evaluates, so its page cache stays warm. A second one serves snapshot reads of a file.
+One connection applies, evaluates and reads, because SQLite empties the page cache of all others at each commit.
 Statements that exceed their budget run in a worker process, on a view of the same file (view.py).
 
 All evaluations between two applies share one local transaction that never commits, which keeps their pages cached.
@@ -38,7 +38,7 @@ from nodes.sql.schema import (
 )
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
-from nodes.storage.sqlite.connection import NO_TABLES, STEPS_PER_ROW, SqliteConnection, open_file
+from nodes.storage.sqlite.connection import NO_TABLES, STEPS_PER_ROW, SqliteConnection
 from nodes.storage.sqlite.digest import digest_at
 from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, describe, storage_error
 from nodes.storage.sqlite.feed import ChangeScanner
@@ -85,8 +85,7 @@ class SqliteEngine(SqliteStore):
     """
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
-        self._reader: SqliteConnection | None = None  # opened by the first read
-        self._is_plain: dict[int, bool] = {}  # by table, until the next write; see `_has_plain_rows`
+        self._unspilled: set[int] = set()  # tables that are known to hide no rows from any snapshot
         self._changes: list[PreUpdate] = []
         self._dirty_rows = 0  # rows changed in the evaluations' current local transaction
         super().__init__(path, CATALOG_DDL + _ENGINE_TABLES, clock)
@@ -177,6 +176,7 @@ class SqliteEngine(SqliteStore):
 
     def rollback(self) -> None:
         super().rollback()
+        self._unspilled.clear()  # so the next read loads the schema before its budget starts; see READS_SCHEMA
         self._watermarks = self._committed
         self._tables.restore()
 
@@ -263,6 +263,7 @@ class SqliteEngine(SqliteStore):
 
     def _step(self, step: Callable[[], None]) -> None:
         assert self._applying, "spills are written between begin and commit"
+        self._unspilled.clear()
         try:
             step()
         except (apsw.Error, ReplicaStopped) as error:
@@ -382,55 +383,40 @@ class SqliteEngine(SqliteStore):
 
     # -- read
     def read(self, fragment: Fragment, ts: int, budget_ms: float = 0) -> ShardRows:
-        """An in-memory engine has only one connection, so it must not read between `begin` and `commit`."""
+        assert not self._applying, "nothing is read between begin and commit"
         if not (fragment.snapshot_sql or fragment.tables or fragment.versions):  # it only has a plan checked
             return ShardRows([], 0)
-        if self.path is None:
-            assert not self._applying, "an in-memory engine cannot read between begin and commit"
-            self._roll_back()  # ends the evaluations' transaction on the shared connection
         try:
-            if self._reader is None:
-                self._reader = self._main if self.path is None else open_file(self.path, self._clock, reader=True)
-            if self._has_plain_rows(self._reader, fragment, ts):
-                return _read_rows(self._reader, fragment, [*fragment.params, ts], budget_ms)
-            return read_at(self._reader, fragment, ts, self._tables.is_materialized, budget_ms)
+            if self._has_plain_rows(fragment, ts):
+                return _read_rows(self._main, fragment, [*fragment.params, *[ts] * len(fragment.tables)], budget_ms)
+            self._roll_back()  # ends the evaluations' transaction
+            return read_at(self._main, fragment, ts, self._tables.is_materialized, budget_ms)
         except STORAGE_ERRORS as error:
             raise storage_error(error, self.path) from error
         except STATEMENT_ERRORS as error:
             raise StoreError.of(describe(error, self._tables.by_name, fragment.statement)) from error
 
-    def _has_plain_rows(self, reader: SqliteConnection, fragment: Fragment, ts: int) -> bool:
-        """Returns whether a read needs nothing of what `read_at` looks up in the file. Only this thread changes
-        that."""
-        if len(fragment.tables) != 1 or fragment.since is not None or fragment.versions is not None:
+    def _has_plain_rows(self, fragment: Fragment, ts: int) -> bool:
+        """Returns whether a read needs nothing of what `read_at` looks up in the file."""
+        if fragment.since is not None or fragment.versions is not None or ts < self._watermarks.horizon:
             return False
-        if self._applying or ts < self._watermarks.horizon:
-            return False
-        table = fragment.tables[0][0]
-        if table not in self._is_plain:
-            list(reader.execute(READS_SCHEMA))
-            is_hidden = bool(spills.hidden_between(reader, table, 0, UNCOMMITTED))
-            self._is_plain[table] = self._tables.is_materialized(table) and not is_hidden
-        return self._is_plain[table]
-
-    def begin(self) -> None:
-        self._is_plain.clear()
-        super().begin()
+        for table, _ in fragment.tables:
+            if not self._tables.is_materialized(table):
+                return False
+            if table not in self._unspilled:
+                if spills.hidden_between(self._main, table, 0, UNCOMMITTED):
+                    return False
+                self._unspilled.add(table)
+        return True
 
     def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:
-        """Uses the main connection. Only the simulator calls this, because it has no worker processes."""
+        """Only the simulator calls this, because it has no worker processes."""
         assert not self._applying, "nothing is read between begin and commit"
         self._roll_back()
         try:
             return digest_at(self._main, tables, ts)
         except STORAGE_ERRORS as error:
             raise storage_error(error, self.path) from error
-
-    def close(self) -> None:
-        """Closes all connections. Closing the last one checkpoints the WAL."""
-        if self._reader is not None and self._reader is not self._main:
-            self._reader.close()
-        super().close()
 
 
 def read_at(
