@@ -57,7 +57,7 @@ from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
 from nodes.sql.gather.reads import ReadContext
-from nodes.sql.interruptions import SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from nodes.sql.privileges import DENIED_WRITE
@@ -205,7 +205,7 @@ class OneShotRequest:
             catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
         if self._needs_locks():
             if not self.may_commit:
-                raise SelectWrites(self.request.statements[0].random_seed)
+                raise SelectLocks(self.request.statements[0].random_seed)
             return await self._write(now_us)
         if self._prefers_cache():
             (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)

@@ -22,6 +22,10 @@ class SelectWrites(BadRequest):
         self.seed = seed
 
 
+class SelectLocks(SelectWrites):
+    """The plan of a SELECT has FOR UPDATE or the like, perhaps from a view. It has not run."""
+
+
 class MissingLock(msgspec.Struct, array_like=True):
     """A statement has stopped at an advisory lock, and is undone. Its next run gets `drawn` and `seed`."""
 

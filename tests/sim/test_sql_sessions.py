@@ -175,7 +175,7 @@ def test_a_select_that_locks_commits_only_after_its_rows_are_sent() -> None:
         assert other.run("SELECT count(*) FROM t") == only(8)
 
 
-def test_no_write_escapes_the_idempotency_key() -> None:
+def test_a_write_that_the_idempotency_key_cannot_cover_is_refused() -> None:
     with two_sessions() as (cluster, session, other):
         Client(cluster, 1).rounds(ONCE)
         session.run(SET_KEY)
@@ -184,8 +184,16 @@ def test_no_write_escapes_the_idempotency_key() -> None:
         assert session.run("BEGIN; SAVEPOINT a; SELECT once(9)")[-1] == "0A000"
         session.run("ROLLBACK TO a; COMMIT")
         assert other.run("SELECT count(*) FROM t") == only(8)
+
+
+@pytest.mark.parametrize("select", [f"{BY_KEY} FOR UPDATE", "SELECT * FROM locking"])
+def test_a_locking_select_leaves_the_idempotency_key_to_the_next_write(select: str) -> None:
+    with two_sessions() as (cluster, session, other):
+        Client(cluster, 1).rounds(f"CREATE VIEW locking AS {BY_KEY} FOR UPDATE")
+        Client(cluster, 1).rounds("GRANT ALL ON locking TO PUBLIC")
+        assert session.run(select) == only(0)
         for each in (session, other):
-            assert each.run(SET_KEY, f"{BY_KEY} FOR UPDATE", ADD)[-2:] == ["SELECT 1", "UPDATE 1"]
+            assert each.run(SET_KEY, select, ADD)[-2:] == ["SELECT 1", "UPDATE 1"]
         assert other.run(BY_KEY) == only(1)
 
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from nodes.core.txn.messages import is_concurrent_update
 from nodes.gateway.base.errors import StalePlan
-from nodes.sql.interruptions import SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from txstore.errors import DID_NOT_HAPPEN, SnapshotTooOld, StoreError, TooLarge, TooManyRequests
 from txstore.protocol.requests import Statement
 
@@ -82,6 +82,7 @@ def _reason_of_error(error: StoreError) -> Reason | None:
 _RETRYABLE = ("40001", "40P01", "57P03")  # within a transaction, these are not `retryable` by themselves
 _REASONS: dict[type, Reason | None] = {
     TooLarge: Reason.TOO_LARGE,
+    SelectLocks: Reason.WRITES,
     SelectWrites: Reason.WRITES,
     SnapshotTooOld: Reason.SNAPSHOT_TOO_OLD,
     TooManyRequests: None,  # other work of the user must end first

@@ -30,7 +30,7 @@ from nodes.gateway.sessions.store.transactions import COMMIT_COMMAND, ReadScope,
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand, split
 from nodes.pgwire.errors import sql_error
-from nodes.sql.interruptions import SelectWrites, missing_lock
+from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from txstore.errors import BadRequest, KeyReused, NotFound, NotSupported, ResultsLost, StoreError
 from txstore.protocol import effects
 from txstore.protocol.classifier import DDL, READ, WRITE
@@ -166,6 +166,10 @@ class SessionRunner:
             outcome = await self._run_one_shot(scope, command, statement)
         except BadRequest as error:
             outcome = error
+        if isinstance(outcome, SelectLocks):  # through a view; the key stays for the next write
+            return await self._transactions.run_step(self._transactions.current_block(), command, statement)
+        if isinstance(outcome, SelectWrites):
+            raise outcome
         if (key := self._settings[guc.IDEMPOTENCY_KEY]) and statement.page is None:
             with suppress(NotFound, KeyReused):
                 if (await self._transactions.requester.status(key, fence=False)).state == COMMITTED:

@@ -169,10 +169,13 @@ class Transactions:
     # -- the interactive transaction
 
     def on_write(self) -> None:
-        """Raises an error if the client expects an idempotency key to protect this write."""
+        """Keeps the advisory locks until the commit. Raises 0A000 if an idempotency key should protect this write."""
         self.locks.keep_for_transaction()
         if self.settings[guc.IDEMPOTENCY_KEY]:
-            hint = "Send its statements in one query without parameters, or one statement without RETURNING."
+            hint = (
+                "Send its statements in one query without parameters, or one statement without RETURNING."
+                " A SELECT whose function writes must be alone in its query, and without FOR UPDATE."
+            )
             raise sql_error("0A000", f"{guc.IDEMPOTENCY_KEY} does not apply to an interactive transaction", hint)
 
     async def run_step(self, block: TransactionBlock, command: SqlCommand, statement: Statement) -> list[Result]:
