@@ -104,19 +104,8 @@ def serve(config: Config) -> int:
     logging.basicConfig(level=logging.INFO, stream=sys.stderr, format="%(asctime)s %(levelname)s %(message)s")
     code = "compiled" if compiled.is_running() else "interpreted"
     logging.info("n%d runs %s code of txstore %s", config.node, code, VERSION)
-    _use_batch_scheduling()
     listener.raise_descriptor_limit()
     return node.serve(config)
-
-
-def _use_batch_scheduling() -> None:
-    """Stops the node from preempting other processes, so that it handles more messages per turn and per sync.
-
-    Measured on two CPUs with three nodes, a web server and 16 clients: a transfer takes 8 % less node CPU.
-    """
-    if hasattr(os, "SCHED_BATCH"):
-        with suppress(OSError):  # a container may forbid it
-            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def status_at(config: Config, address: tuple[str, int]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -20,6 +21,7 @@ GC_POLL_S = 1.0
 YOUNG_GENERATION = 1  # collecting up to this generation frees the requests' garbage without scanning the large log
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
 WINDOW_S = 0.5
+CALM_S = 3.0
 HIGH_LOAD = 0.85  # above this share of a core, requests begin to queue
 
 
@@ -56,6 +58,36 @@ def resident_bytes() -> int:
     with suppress(OSError, psutil.Error):
         return int(psutil.Process().memory_info().rss)
     return 0
+
+
+def set_batch_scheduling(is_batch: bool) -> None:
+    """A process with this policy does not preempt others when a message arrives, so it handles more messages per turn.
+
+    Measured on two CPUs: a transfer takes 8 % less of the nodes' time, and the SQL server passes 8 % more reads. But
+    beside processes that never sleep, each message waits until one of them has used up its time slice.
+    """
+    policy = os.SCHED_BATCH if is_batch else os.SCHED_OTHER
+    with suppress(OSError, psutil.Error):  # a container may forbid it
+        for thread in psutil.Process().threads():
+            with suppress(ProcessLookupError):
+                os.sched_setscheduler(thread.id, policy, os.sched_param(0))
+
+
+class SchedulingPolicy:
+    """Uses batch scheduling unless the node's workers have had a heavy load within CALM_S."""
+
+    def __init__(self) -> None:
+        self._is_batch = False
+        self._calm_at = 0.0
+
+    def update(self, has_heavy_load: bool) -> None:
+        now = time.monotonic()
+        if has_heavy_load:
+            self._calm_at = now + CALM_S
+        is_calm = now >= self._calm_at
+        if is_calm != self._is_batch:
+            self._is_batch = is_calm
+            set_batch_scheduling(is_calm)
 
 
 class LoopLoad:

@@ -56,7 +56,7 @@ from nodes.replicas.driver import Driver
 from nodes.reports import status
 from nodes.reports.fan_out import FanOut
 from nodes.reports.metrics import NodeMetrics
-from nodes.resources import GcTrigger, enable_gc
+from nodes.resources import GcTrigger, SchedulingPolicy, enable_gc
 from nodes.runtime.clients import ClientHandler
 from nodes.runtime.config import INSTALLING, REBUILT, Config, ConfigError
 from nodes.runtime.revocations import Revocations
@@ -147,6 +147,7 @@ class Node:
             self._open(self._bootstrapper.cluster_identity)
         enable_gc()
         self._gc = GcTrigger()
+        self._scheduling = SchedulingPolicy()
         Ticker(self._loop, self._tick, lambda: self._journal.ticket, self._metrics.loop_delays).start()
         code = await self._ended
         await self._transport.stop()
@@ -351,6 +352,7 @@ class Node:
             self._bootstrapper.announce()  # discovers more nodes, because any of them may announce the members of s0
         self._fan_out.tick()
         self._gc.poll()
+        self._scheduling.update(self._env.workers.has_heavy_load())
         if self.driver is not None and (self.driver.now or phase == 1):  # starts in phase with other nodes' heartbeats
             if self._ticks % DISK_TICKS == 0:
                 self.driver.disk.update(self._reserve.check() or self._journal.write_error)

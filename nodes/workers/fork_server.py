@@ -20,6 +20,7 @@ from contextlib import suppress
 from nodes.constants import Constants
 from nodes.postgres.server import PostgresServer
 from nodes.postgres.temp_files import space
+from nodes.resources import set_batch_scheduling
 from nodes.workers.priority import NICENESS
 from nodes.workers.process import serve
 
@@ -63,6 +64,7 @@ def _run(channel: socket.socket, server: PostgresServer) -> None:
     """Runs the fork server process, and never returns."""
     os.setpgrp()
     os.nice(NICENESS)
+    set_batch_scheduling(True)
     set_process_name("txstore-forksrv")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for a worker's exit status
     for signum in (signal.SIGINT, signal.SIGTERM):

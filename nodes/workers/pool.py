@@ -72,6 +72,7 @@ CONTENDED_LONG_CPU_S = 0.04  # the same under contention, while a light flow has
 LONG_SLEEP_S = 2.0  # a task is long too if it sleeps for this long
 SLOW_S = 2.0  # a long task is slow after this much time, or once it was stopped
 POLL_INTERVAL_S = 0.05  # how often a busy worker's CPU time is read
+LONG_POLL_INTERVAL_S = 0.2  # the same once its task is long
 GRACE_S = 0.25  # the time that an abandoned task still gets, because a new worker costs more than most tasks
 # This much CPU time of a task is not charged to its user:
 WARMUP_ALLOWANCE_S = 0.03  # on a new connection, for PostgreSQL's empty caches
@@ -287,6 +288,10 @@ class WorkerPool:
     def count_busy(self) -> int:
         return sum(self._busy.values())
 
+    def has_heavy_load(self) -> bool:
+        """Returns whether a background worker is busy, or the pool is contended."""
+        return self._is_contended or any(each.is_background and each.pending is not None for each in self._workers)
+
     def count_waiting(self) -> int:
         return sum(not pending.is_done for queue in self._waiting.values() for pending in queue)
 
@@ -411,7 +416,7 @@ class WorkerPool:
         if (pending := worker.pending) is None:
             return
         was_foreground = worker.foreground_flow is not None
-        if worker.is_sleeping():
+        if not pending.is_long and worker.is_sleeping():
             worker.slept_s += POLL_INTERVAL_S
         if not pending.is_long and not pending.flow.must_keep_up and self._is_long(worker):
             self._usage.charge(pending.flow, 2 * HEAVY_S, self._loop.time())
@@ -432,7 +437,8 @@ class WorkerPool:
             and sum(each.is_background and each.pending is not None for each in self._workers) >= SCHED_IDLE_THRESHOLD
         ):
             worker.set_sched_idle()
-        worker.timer = self._loop.call_later(POLL_INTERVAL_S, self._poll_worker, worker)
+        interval_s = LONG_POLL_INTERVAL_S if pending.is_long else POLL_INTERVAL_S
+        worker.timer = self._loop.call_later(interval_s, self._poll_worker, worker)
         if becomes_slow or (was_foreground and worker.foreground_flow is None):
             self._dispatch()
 

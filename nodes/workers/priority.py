@@ -29,6 +29,7 @@ class ProcessHandle:
     def __init__(self, pid: int) -> None:
         self.pid = pid
         self._counted = 0.0
+        self._process: psutil.Process | None = None
         self.is_sched_idle = False  # it runs only when no other process wants the CPU
         self._is_lowered = False
         self._keeps_priority = bool(os.environ.get(KEEP_PRIORITY))
@@ -45,7 +46,8 @@ class ProcessHandle:
     def state(self) -> str:
         """Returns RUNNABLE, SLEEPING, another status of psutil, or EXITED."""
         with suppress(OSError, psutil.Error):
-            return str(psutil.Process(self.pid).status())
+            self._process = self._process or psutil.Process(self.pid)
+            return str(self._process.status())
         return EXITED
 
     def lower_priority(self) -> None:

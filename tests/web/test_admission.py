@@ -15,6 +15,7 @@ from txstore.server.web.admission import (
     ANONYMOUS_PER_SECOND,
     BYTES_PER_SECOND,
     CHEAP_S,
+    CREDIT_S,
     MAX_GAP_S,
     MAX_RETRY_AFTER_S,
     MIN_RATE,
@@ -249,6 +250,9 @@ def test_a_slowed_caller_is_skipped_and_served_later() -> None:
 TICK_S = 0.02
 
 
+QUEUE = "users"
+
+
 class ThrottleHarness:
     """A server that runs at most one request per caller and tick. `costs` gives each caller's CPU seconds a request."""
 
@@ -263,8 +267,10 @@ class ThrottleHarness:
         """Runs ticks. The event loop lags by the CPU time that each tick used."""
         for _ in range(round(seconds / TICK_S)):
             computed = 0.0
-            for caller, cost in self.costs.items():
-                if self.throttle.may_begin(caller):
+            for caller, cost in list(self.costs.items()):
+                if self.throttle.may_begin(caller, QUEUE):
+                    self.costs[caller] = self.costs.pop(caller)  # as in `FairQueue`, it goes to the end
+                    self.throttle.on_begin(caller, QUEUE)
                     self.throttle.charge(caller, cost)
                     self.used[caller] += cost
                     computed += cost
@@ -300,10 +306,10 @@ def test_a_caller_who_used_much_time_waits_for_a_while() -> None:
     for caller in harness.costs:
         harness.throttle.charge(caller, 3.0)
     harness.throttle.observe_lag(2 * TARGET_LAG_S)
-    assert not harness.throttle.may_begin("anna")
+    assert not harness.throttle.may_begin("anna", QUEUE)
     harness.now += 5.0
     harness.throttle.observe_lag(0.0)
-    assert harness.throttle.may_begin("anna")
+    assert harness.throttle.may_begin("anna", QUEUE)
 
 
 @pytest.mark.parametrize("callers", [2, 40])
@@ -324,8 +330,8 @@ def test_a_few_slow_requests_of_a_light_caller_do_not_add_up_during_an_attack() 
     for second in range(60):
         harness.run(1)
         for cpu_s in [CHEAP_S / 10] * 10 + [3 * CHEAP_S]:
-            assert harness.throttle.may_begin("dora"), second
-            harness.throttle.on_begin("dora")
+            assert harness.throttle.may_begin("dora", QUEUE), second
+            harness.throttle.on_begin("dora", QUEUE)
             harness.throttle.charge("dora", cpu_s)
         harness.throttle.observe_lag(100 * TARGET_LAG_S)
 
@@ -334,16 +340,21 @@ def test_costly_requests_do_not_start_together() -> None:
     harness = ThrottleHarness()
     throttle = harness.throttle
     for caller, cpu_s in {"anna": 3 * CHEAP_S, "ben": 3 * CHEAP_S, "dora": CHEAP_S / 3}.items():
-        throttle.on_begin(caller)
+        throttle.on_begin(caller, QUEUE)
         throttle.charge(caller, cpu_s)
     throttle.observe_lag(2 * TARGET_LAG_S)
-    throttle.on_begin("anna")
-    assert [throttle.may_begin(caller) for caller in ("anna", "ben", "dora", "new")] == [False, False, True, True]
+    throttle.on_begin("anna", QUEUE)
+    assert [throttle.may_begin(caller, QUEUE) for caller in ("anna", "ben", "dora", "new")] == [
+        False,
+        False,
+        True,
+        True,
+    ]
     assert throttle.may_begin("ben", "another queue")
-    throttle.on_begin("new")
-    assert not throttle.may_begin("new"), "its first request has not ended"
+    throttle.on_begin("new", QUEUE)
+    assert not throttle.may_begin("new", QUEUE), "its first request has not ended"
     harness.now += MAX_GAP_S
-    assert throttle.may_begin("ben")
+    assert throttle.may_begin("ben", QUEUE)
 
 
 def test_a_user_of_the_admin_does_not_wait_for_many_busy_callers() -> None:
@@ -351,8 +362,8 @@ def test_a_user_of_the_admin_does_not_wait_for_many_busy_callers() -> None:
     harness.run(10)
     for caller in ("admin", "other"):
         harness.throttle.charge(caller, 0.3, is_admin=caller == "admin")
-    harness.run(2)
-    assert (harness.throttle.may_begin("admin"), harness.throttle.may_begin("other")) == (True, False)
+    harness.run((0.3 - CREDIT_S) / MIN_RATE)
+    assert (harness.throttle.may_begin("admin", QUEUE), harness.throttle.may_begin("other", QUEUE)) == (True, False)
 
 
 @pytest.mark.parametrize(

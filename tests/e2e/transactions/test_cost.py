@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import psutil
 import pytest
 
+from nodes.workers.pool import LONG_SLEEP_S
 from tests.support.cluster import LocalCluster, running_cluster
+from tests.support.waiting import eventually
 from txstore.client import Cluster
 
 pytestmark = pytest.mark.long
@@ -125,8 +128,13 @@ def test_a_write_on_one_shard_is_one_entry(local_cluster: LocalCluster) -> None:
     )
 
 
-def test_all_threads_of_a_node_use_batch_scheduling(local_cluster: LocalCluster) -> None:
-    """Messages that arrive while another process runs are then handled in one turn."""
-    for process in local_cluster.processes.values():
-        threads = psutil.Process(process.pid).threads()
-        assert {os.sched_getscheduler(thread.id) for thread in threads} == {os.SCHED_BATCH}
+def test_a_node_uses_batch_scheduling_except_beside_long_statements(local_cluster: LocalCluster) -> None:
+    def policies() -> set[int]:
+        nodes = [psutil.Process(process.pid) for process in local_cluster.processes.values()]
+        return {os.sched_getscheduler(thread.id) for node in nodes for thread in node.threads()}
+
+    with local_cluster.client() as client, ThreadPoolExecutor(1) as pool:
+        sleeping = pool.submit(client.query, f"SELECT pg_sleep({2 * LONG_SLEEP_S})")
+        eventually(lambda: os.SCHED_OTHER in policies())
+        sleeping.result()
+    eventually(lambda: policies() == {os.SCHED_BATCH})

@@ -11,6 +11,7 @@ import uvloop
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
+from nodes.resources import set_batch_scheduling
 from txstore.server.config import environment, tls
 
 
@@ -24,6 +25,7 @@ def main() -> None:
         from txstore.server.pgwire.server import PgwireServer  # this import needs Django's apps to be loaded
 
         certificate = tls.server_certificate(tls.SQL, settings.DATA_DIR, os.environ)
+        set_batch_scheduling(True)
         uvloop.run(PgwireServer(certificate).serve(address, environment.sql_port(os.environ)))
     except (ImproperlyConfigured, OSError) as error:
         sys.exit(f"The SQL server cannot start: {error}")

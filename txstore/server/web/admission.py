@@ -70,7 +70,7 @@ class CallerCache:
 PHASES = 10
 ANONYMOUS_SHARE = 8
 BYTES_PER_SECOND = 8 << 20
-ANONYMOUS_PER_SECOND, MIN_PER_ADDRESS = 400, 4  # each blocks the event loop for half a millisecond (measured)
+ANONYMOUS_PER_SECOND, MIN_PER_ADDRESS = 200, 4  # each blocks the event loop for up to a millisecond (measured)
 
 
 class LimitedConnection(Protocol):
@@ -386,7 +386,7 @@ class CpuThrottle:
             else:
                 self._admins.discard(caller)
 
-    def may_begin(self, caller: str, queue: object = None) -> bool:
+    def may_begin(self, caller: str, queue: object) -> bool:
         """Returns whether the caller's next request may start now."""
         if not self.is_throttling:
             return True
@@ -394,7 +394,7 @@ class CpuThrottle:
             return False
         return self._ledger.debt(caller) <= CREDIT_S
 
-    def on_begin(self, caller: str, queue: object = None) -> None:
+    def on_begin(self, caller: str, queue: object) -> None:
         if self._is_paced(caller):
             self._next_paced_at[queue] = self._clock() + min(MAX_GAP_S, CHEAP_S / self._rate)
         self._average_s.setdefault(caller, CHEAP_S)

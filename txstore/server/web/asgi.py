@@ -37,13 +37,13 @@ from txstore.server.web.jobs import HttpJob
 from txstore.server.web.responses import RawResponse, problem
 from txstore.server.web.wsgi_adapter import AUTHENTICATED, authenticate, call_application
 
-SHARED_PATHS = ("/healthz", "/readyz", "/metrics")
+SHARED_S = {"/healthz": 1.0, "/readyz": 1.0, "/metrics": 10.0}  # all nodes work for the last one
+SHARED_PATHS = tuple(SHARED_S)
 HEALTH_PATHS = (*SHARED_PATHS, "/api/v1/health")
 # These threads are reserved for their kind of request.
 HEALTH_THREADS, PAGE_THREADS, ANONYMOUS_THREADS = 8, 16, 8
 MAX_ANONYMOUS_BODY_BYTES = 64 << 10
 CANCELLED_S = 0.1  # the CPU time charged for a cancelled request, for which nodes kill and replace worker processes
-SHARED_S = 1.0
 PAUSE_S = 0.1
 LAG_SAMPLE_S = 0.02  # the interval between measurements of the event loop's lag
 SHORT_SWITCH_INTERVAL_S = 0.0005
@@ -103,8 +103,8 @@ class RequestClock(threading.local):
 _request_clock = RequestClock()
 
 
-def freeze_loaded_objects() -> None:
-    """Excludes everything loaded so far from collections, and raises Python's thresholds."""
+def configure_gc() -> None:
+    """Excludes everything loaded so far from collections, raises Python's thresholds, and times collections."""
     get_resolver().url_patterns  # noqa: B018  (loads all pages)
     gc.collect()
     gc.freeze()
@@ -255,7 +255,8 @@ class AsgiApplication:
             return True
         if job.response.cancelled() or (response := job.response.result()) is None or job.scope["query_string"]:
             return False
-        return response.status == 200 and self._throttle.is_throttling and time.monotonic() < job.arrived + SHARED_S
+        is_fresh = time.monotonic() < job.arrived + SHARED_S[job.scope["path"]]
+        return response.status == 200 and self._throttle.is_throttling and is_fresh
 
     def _start(self, job: HttpJob) -> None:
         job.begin()

@@ -16,7 +16,7 @@ from txstore.server.launcher.supervisor import STOP_S
 from txstore.server.state import follower
 from txstore.server.web import metrics
 from txstore.server.web.admission import PHASES, ConnectionLimiter
-from txstore.server.web.asgi import AsgiApplication, freeze_loaded_objects
+from txstore.server.web.asgi import AsgiApplication, configure_gc
 from txstore.server.web.connections import HttpConnection
 from txstore.server.web.https import TlsLayer
 
@@ -32,7 +32,7 @@ def serve(
     certificate: ServerCertificate | None = None,
 ) -> None:
     """Serves until SIGINT or SIGTERM, and then gives running requests a few seconds to finish."""
-    freeze_loaded_objects()
+    configure_gc()
     connections = min(limits.connections, max(1, _descriptors() - RESERVED_DESCRIPTORS))
     limiter = ConnectionLimiter(connections, limits.buffer_mb << 20)
     metrics.gauges["txstore_http_connections"] = partial(len, limiter)
