@@ -66,6 +66,8 @@ def set_batch_scheduling(is_batch: bool) -> None:
     Measured on two CPUs: a transfer takes 8 % less of the nodes' time, and the SQL server passes 8 % more reads. But
     beside processes that never sleep, each message waits until one of them has used up its time slice.
     """
+    if not hasattr(os, "SCHED_BATCH"):
+        return
     policy = os.SCHED_BATCH if is_batch else os.SCHED_OTHER
     with suppress(OSError, psutil.Error):  # a container may forbid it
         for thread in psutil.Process().threads():

@@ -205,7 +205,10 @@ class OneShotRequest:
             catalog_ts = await self._plan_as_of(self._as_of.ts, now_us)
         if self._needs_locks():
             if not self.may_commit:
-                raise SelectLocks(self.request.statements[0].random_seed)
+                gathered = self.bounds[0].gathered
+                may_write = gathered is not None and (gathered.plan.runs_code or bool(gathered.plan.sequences))
+                seed = self.request.statements[0].random_seed
+                raise SelectWrites(seed) if may_write else SelectLocks(seed)
             return await self._write(now_us)
         if self._prefers_cache():
             (bound,) = await statements.plan(in_pages(self.request.statements), now_us, self.user, self._deadline)

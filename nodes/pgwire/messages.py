@@ -43,7 +43,9 @@ class MessageReader:
         return data[0] << 8 | data[1]
 
     def integer(self) -> int:
-        return int.from_bytes(self.take(4), "big", signed=True)
+        data = self.take(4)  # compiled, this is several times faster than `int.from_bytes`
+        unsigned = data[0] << 24 | data[1] << 16 | data[2] << 8 | data[3]
+        return unsigned - (1 << 32) if unsigned >> 31 else unsigned
 
     def numbers(self, code: str) -> list[int]:
         """Reads a count, and so many numbers of the type that has this `code` in the module struct."""

@@ -23,7 +23,7 @@ class SelectWrites(BadRequest):
 
 
 class SelectLocks(SelectWrites):
-    """The plan of a SELECT has FOR UPDATE or the like, perhaps from a view. It has not run."""
+    """The plan of a SELECT locks rows, perhaps through a view, and can change nothing. It has not run."""
 
 
 class MissingLock(msgspec.Struct, array_like=True):

@@ -289,8 +289,8 @@ class WorkerPool:
         return sum(self._busy.values())
 
     def has_heavy_load(self) -> bool:
-        """Returns whether a background worker is busy, or the pool is contended."""
-        return self._is_contended or any(each.is_background and each.pending is not None for each in self._workers)
+        """Returns whether a background worker is busy, or any worker under contention."""
+        return any(each.pending is not None and (each.is_background or self._is_contended) for each in self._workers)
 
     def count_waiting(self) -> int:
         return sum(not pending.is_done for queue in self._waiting.values() for pending in queue)

@@ -197,6 +197,14 @@ def test_a_locking_select_leaves_the_idempotency_key_to_the_next_write(select: s
         assert other.run(BY_KEY) == only(1)
 
 
+def test_a_select_draws_from_a_sequence_once_under_a_key() -> None:
+    with two_sessions() as (cluster, *sessions):
+        Client(cluster, 1).rounds("CREATE SEQUENCE numbers")
+        Client(cluster, 1).rounds("GRANT ALL ON numbers TO PUBLIC")
+        for session in sessions:
+            assert session.run(SET_KEY, "SELECT nextval('numbers')") == ["SET", *only(1)]
+
+
 def test_a_select_that_has_written_under_a_key_repeats_its_answer() -> None:
     with two_sessions() as (cluster, *sessions):
         Client(cluster, 1).rounds(ONCE)

@@ -209,6 +209,13 @@ def test_a_read_sees_nothing_of_the_evaluations_on_its_connection(tmp_path: Path
     assert sorted(path.name for path in tmp_path.iterdir()) == ["s1.db"]
 
 
+def test_a_read_cannot_run_a_write_that_an_evaluation_has_prepared(engine: SqliteEngine) -> None:
+    sql = "DELETE FROM t2_1 WHERE id < ?1"
+    assert engine.evaluate([Fragment(0, sql, [50], [(2, 1)], [], True)]).error is None
+    with pytest.raises(StoreError):
+        engine.read(reads("", snapshot_sql=sql), 50)
+
+
 # -- files
 
 

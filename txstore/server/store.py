@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -25,8 +26,13 @@ if TYPE_CHECKING:  # programs without Django's apps use this module, too
 REFRESH_INTERVAL_S = 5.0
 CONNECTIONS = 128  # per node; this exceeds the web server's threads, so they never wait for a connection
 
+is_costly_request = ContextVar("txstore.costly_request", default=False)
+"""Such requests have connections of their own. They hold many, and each cancellation closes one. In a common pool, the
+cheap requests of other callers would often have to wait for a new handshake."""
+
 _lock = threading.Lock()
 _cluster: Cluster | None = None
+_costly_cluster: Cluster | None = None
 _options: dict[str, Any] = {}
 _refresh_at = 0.0
 
@@ -40,7 +46,7 @@ def cluster() -> Cluster:
                 _refresh()
     if _cluster is None:
         raise Unavailable(f"{settings.DATA_DIR.path} has no cluster: check TXSTORE_HOME, or create one with `{UP}`")
-    return _cluster
+    return _costly_cluster if _costly_cluster is not None and is_costly_request.get() else _cluster
 
 
 @cache
@@ -76,10 +82,12 @@ def operator_client() -> Cluster:
 def _refresh() -> None:
     """Replaces the client if the nodes' addresses have changed. It keeps the client if the data directory is
     unreadable."""
-    global _cluster, _options, _refresh_at
+    global _cluster, _costly_cluster, _options, _refresh_at
     options = _options
     with suppress(DataDirError, OSError):
         options = settings.DATA_DIR.client_options() or _options
     if options != _options:
-        _cluster, _options = Cluster.connect(**options, max_connections=CONNECTIONS), options
+        _cluster = Cluster.connect(**options, max_connections=CONNECTIONS)
+        _costly_cluster = Cluster.connect(**options, max_connections=CONNECTIONS)
+        _options = options
     _refresh_at = time.monotonic() + REFRESH_INTERVAL_S

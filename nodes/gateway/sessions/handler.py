@@ -43,6 +43,7 @@ _PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the r
 _PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
 UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
 _IDLE, _IN_BLOCK, _FAILED = messages.framed(b"Z", b"I"), messages.framed(b"Z", b"T"), messages.framed(b"Z", b"E")
+PARAMETERS_PER_TURN = 1_000
 _UNKNOWN = 705  # the type of a string literal
 
 
@@ -296,7 +297,12 @@ class ProtocolHandler:
             value_types = await session.value_types(oids_in(formats, statement.oids))
             portal.params = await session.convert(DecodeParameters(value_types, cells, fields.at))
         else:
-            portal.params = [None if cell is None else session.settings.encoding.decode(cell) for cell in cells]
+            decode = session.settings.encoding.decode
+            for first in range(0, len(cells), PARAMETERS_PER_TURN):
+                if len(cells) > PARAMETERS_PER_TURN:
+                    await session.user.tasks.take_turn()
+                batch = cells[first : first + PARAMETERS_PER_TURN]
+                portal.params += [None if cell is None else decode(cell) for cell in batch]
         session.portals.put(name, portal, portal.size)
         self._channel.send(messages.BIND_COMPLETE)
 

@@ -11,8 +11,8 @@ The sandbox limits what a user's statement may access on a SQLite connection, an
 
 A closed sandbox allows reading `t{id}_{shape}` tables and their histories, and writing the current tables that the
 fragment names. It denies everything else, such as ATTACH, PRAGMA, DDL and transaction control. SQLite authorizes a
-statement only when it prepares it. That suffices as long as users and the engine never share a prepared statement, so
-users' statements carry the flag USER_TEXT.
+statement only when it prepares it. That suffices as long as the engine, users' reads and users' writes never share a
+prepared statement, so each has its own flags.
 
 *Left out*: allowed functions, which the planner checks, and memory limits.
 """
@@ -35,7 +35,8 @@ from nodes.storage.sqlite.errors import STATEMENT_ERRORS, STORAGE_ERRORS, storag
 from txstore.errors import ReplicaStopped, StoreDamaged, TooLarge, internal_error
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
-USER_TEXT = apsw.SQLITE_PREPARE_PERSISTENT
+USER_WRITE = apsw.SQLITE_PREPARE_PERSISTENT
+USER_READ = USER_WRITE | apsw.SQLITE_PREPARE_NORMALIZE  # this flag has no effect, except on the key of the cache
 PROGRESS_STEPS = 500  # SQLite's virtual machine runs several million steps per second
 
 STEPS_PER_ROW = 10  # in a typical scan
@@ -175,8 +176,9 @@ class SqliteConnection:
         self.sandbox.close(writable)
         self.counted_bytes = 0
         self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.budget.is_limited else _VALUE_BYTES)
+        flags = USER_WRITE if writable else USER_READ
         try:
-            return collect_rows(self.execute(sql, params, prepare_flags=USER_TEXT, can_cache=not reprepare))
+            return collect_rows(self.execute(sql, params, prepare_flags=flags, can_cache=not reprepare))
         except BaseException as error:
             # A new cursor keeps the remains of the failed statement away from the next one.
             self.cursor.close(True)

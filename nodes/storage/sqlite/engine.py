@@ -404,6 +404,7 @@ class SqliteEngine(SqliteStore):
             if not self._tables.is_materialized(table):
                 return False
             if table not in self._unspilled:
+                list(self._main.execute(READS_SCHEMA))
                 if spills.hidden_between(self._main, table, 0, UNCOMMITTED):
                     return False
                 self._unspilled.add(table)

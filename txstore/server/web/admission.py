@@ -390,18 +390,18 @@ class CpuThrottle:
         """Returns whether the caller's next request may start now."""
         if not self.is_throttling:
             return True
-        if self._is_paced(caller) and self._clock() < self._next_paced_at.get(queue, 0.0):
+        if self.is_paced(caller) and self._clock() < self._next_paced_at.get(queue, 0.0):
             return False
         return self._ledger.debt(caller) <= CREDIT_S
 
     def on_begin(self, caller: str, queue: object) -> None:
-        if self._is_paced(caller):
+        if self.is_paced(caller):
             self._next_paced_at[queue] = self._clock() + min(MAX_GAP_S, CHEAP_S / self._rate)
         self._average_s.setdefault(caller, CHEAP_S)
         if len(self._average_s) > MAX_CACHED_CALLERS:
             del self._average_s[next(iter(self._average_s))]
 
-    def _is_paced(self, caller: str) -> bool:
+    def is_paced(self, caller: str) -> bool:
         return self._average_s.get(caller, 0.0) >= CHEAP_S and caller not in self._admins
 
     def observe_lag(self, lag_s: float) -> None:

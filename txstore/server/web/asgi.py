@@ -29,6 +29,7 @@ from django.urls import get_resolver
 
 from txstore.client.cancellation import Cancelled
 from txstore.problems import internal_error_info
+from txstore.server import store
 from txstore.server.config.environment import WebLimits
 from txstore.server.web import metrics, sse
 from txstore.server.web.admission import ALLOWANCE, ANONYMOUS_ALLOWANCE, Caller, CallerCache, CpuThrottle, FairQueue
@@ -260,11 +261,13 @@ class AsgiApplication:
 
     def _start(self, job: HttpJob) -> None:
         job.begin()
+        is_costly = self._throttle.is_throttling and self._throttle.is_paced(job.caller.name)
         self._throttle.on_begin(job.caller.name, job.queue)
-        self._threads.run(partial(self._run, job, asyncio.get_running_loop()))
+        self._threads.run(partial(self._run, job, is_costly, asyncio.get_running_loop()))
 
-    def _run(self, job: HttpJob, loop: asyncio.AbstractEventLoop) -> None:
+    def _run(self, job: HttpJob, is_costly: bool, loop: asyncio.AbstractEventLoop) -> None:
         """Runs the job in a thread."""
+        store.is_costly_request.set(is_costly)
         environ: dict[str, Any] = {}
         response = None
         start = _request_clock.seconds()
