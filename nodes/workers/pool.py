@@ -10,8 +10,9 @@ waits for one of them to end. No task has side effects, so it can start again. A
 to end, and then it is killed.
 
 Many users could keep all workers busy with tasks that are not yet known to be long. So under contention only a few such
-*foreground* tasks run at once, and they count as long sooner. Interactive flows have their own quota. A new worker is
-slow until PostgreSQL has filled its caches, so one warm worker is reserved for interactive flows.
+*foreground* tasks run at once, and they count as long sooner. While there are background workers, theirs are *demoted*
+to a lower priority. Interactive flows are exempt, and have their own quota. A new worker is slow until PostgreSQL has
+filled its caches, so one warm worker is reserved for interactive flows.
 
 An application has only one user, so its few slow statements must not stop its other ones. A long task that is *slow*
 leaves its place in the flow to the next one. If its flow has enough slow tasks already, it is stopped and waits.
@@ -136,6 +137,7 @@ class Worker(asyncio.Protocol):
     def __init__(self, pool: WorkerPool, is_background: bool) -> None:
         self.pending: PendingTask | None = None
         self.is_background = is_background
+        self.is_demoted = False
         self.since = 0.0  # when it became idle or busy
         self.slept_s = 0.0  # during the current task
         self.timer: asyncio.TimerHandle | None = None  # lowers it when it is busy, and dismisses it when it is idle
@@ -230,9 +232,11 @@ class Worker(asyncio.Protocol):
         return max(0.0, self._cpu_s + max(0.0, self._maintenance_s - MAINTENANCE_ALLOWANCE_S))
 
     def apply_priority(self) -> None:
-        """Gives its processes the lowest priority, if it `is_background`."""
-        for each in self._processes if self.is_background else ():
-            each.lower_priority()
+        for process in self._processes:
+            if self.is_background:
+                process.lower_priority()
+            elif self.is_demoted:
+                process.demote()
 
     def set_sched_idle(self) -> None:
         for each in self._processes:
@@ -312,6 +316,7 @@ class WorkerPool:
             self._busy[queue.flow] = self._busy.get(queue.flow, 0) + 1
             self._idle.remove(worker)
             self._set_timer(worker, POLL_INTERVAL_S, self._poll_worker)
+            worker.is_demoted |= self._demotes(queue.flow)
             worker.work(pending)
         for is_background in (False, True) if self._waiting else ():
             wanted = sum(
@@ -321,6 +326,10 @@ class WorkerPool:
             )
             if self._starting[is_background] < (min(wanted, MAX_FOREGROUND) if self._is_contended else wanted):
                 self._start_worker(is_background)
+
+    def _demotes(self, flow: Flow) -> bool:
+        is_exempt = flow.must_keep_up or self._usage.is_interactive(flow)
+        return self._is_contended and not is_exempt and self._count_background() > 0
 
     def _next(self) -> tuple[QueueKey, Worker] | None:
         """Returns the queue whose turn it is, and an idle worker for it."""
@@ -469,12 +478,14 @@ class WorkerPool:
         self._detach_task(worker)
         if (
             worker.is_connected
-            and not worker.is_background
+            and not (worker.is_background or worker.is_demoted)
             and self._reserved is None
             and self._may_use_reserved(pending.flow)
         ):
             self._reserved = worker
-        if worker.is_background and self._count_background() > MAX_BACKGROUND:
+        if (worker.is_background and self._count_background() > MAX_BACKGROUND) or (
+            worker.is_demoted and not self._count_background()
+        ):
             worker.stop()
         else:
             self._make_idle(worker)

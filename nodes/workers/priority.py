@@ -16,6 +16,7 @@ from nodes.pidfd import pidfd_open, pidfd_send_signal
 
 NICENESS = 5  # of workers and the embedded PostgreSQL, so that they leave the node a good share of the CPU
 SESSION_NICENESS = 10  # a session competes with all of the node's processes together
+CONTENDED_NICENESS = 12
 MAX_NICENESS = 19
 KEEP_PRIORITY = "TXSTORE_KEEP_PRIORITY"  # set this variable on a host that other programs keep busy
 RUNNABLE, SLEEPING, EXITED = psutil.STATUS_RUNNING, psutil.STATUS_SLEEPING, ""
@@ -49,6 +50,12 @@ class ProcessHandle:
             self._process = self._process or psutil.Process(self.pid)
             return str(self._process.status())
         return EXITED
+
+    def demote(self) -> None:
+        """Gives it a priority between the first and the lowest one."""
+        if not self._keeps_priority:
+            with suppress(PermissionError, ProcessLookupError):
+                os.setpriority(os.PRIO_PROCESS, self.pid, CONTENDED_NICENESS)
 
     def lower_priority(self) -> None:
         """This may fail, so it must be called again and again."""

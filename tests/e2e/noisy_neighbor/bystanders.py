@@ -1,5 +1,5 @@
 """Runs three ordinary users, who must not notice an attack. One reads single rows, and one transfers money. The third
-joins single rows, which needs a worker process and the embedded PostgreSQL.
+joins single rows, which takes several rounds.
 
 Each kind is sent at a fixed rate on its own connection. Requests that a slow one delays are counted from the
 time at which they were due. Otherwise a stall of ten seconds would be one slow sample among hundreds of fast ones

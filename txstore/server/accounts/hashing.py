@@ -17,7 +17,7 @@ from nodes.workers.priority import KEEP_PRIORITY
 from txstore.client.cancellation import interruptible
 from txstore.server.accounts import scram
 
-FIRST_NICENESS = 5  # at the usual priority, a few log-ins would halve the share of a node on the same core
+FIRST_NICENESS = 8  # at the usual priority, a few log-ins would halve the share of a node on the same core
 REPEATED_NICENESS = 12
 
 
