@@ -10,6 +10,7 @@ import runpy
 import shutil
 import sys
 import tomllib
+from contextvars import copy_context
 from pathlib import Path
 from typing import Any
 
@@ -227,7 +228,7 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     data_dir: DataDir, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.DATA_DIR = data_dir
-    for name, begin in (("_cluster", None), ("_options", {}), ("REFRESH_INTERVAL_S", 0.0)):
+    for name, begin in (("_cluster", None), ("_costly_cluster", None), ("_options", {}), ("REFRESH_INTERVAL_S", 0.0)):
         monkeypatch.setattr(store, name, begin)
     monkeypatch.setattr(store, "_refresh_at", 0.0)
     dialled: list[str] = []
@@ -245,6 +246,9 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     monkeypatch.setattr(store.Cluster, "connect", connect)
     first: Any = store.cluster()
     assert store.cluster() is first
+    costly = copy_context()
+    costly.run(store.is_costly_request.set, True)
+    assert costly.run(store.cluster) is not first
     data_dir.create_joining(4, "127.0.0.1:7104")
     second: Any = store.cluster()
     assert store.cluster() is second
@@ -252,7 +256,8 @@ def test_the_web_tier_dials_joined_nodes_and_drops_removed_nodes(
     (data_dir.node_folder(1) / "data" / "removed").touch()
     third: Any = store.cluster()
     assert (first.is_closed, second.is_closed, third.is_closed) == (False, False, False)
-    assert dialled == [
+    assert dialled[::2] == dialled[1::2]
+    assert dialled[::2] == [
         "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103",
         "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103,127.0.0.1:7104",
         "127.0.0.1:7102,127.0.0.1:7103,127.0.0.1:7104",

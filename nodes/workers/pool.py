@@ -483,9 +483,9 @@ class WorkerPool:
             and self._may_use_reserved(pending.flow)
         ):
             self._reserved = worker
-        if (worker.is_background and self._count_background() > MAX_BACKGROUND) or (
-            worker.is_demoted and not self._count_background()
-        ):
+        is_surplus = worker.is_background and self._count_background() > MAX_BACKGROUND
+        is_needlessly_slow = worker.is_demoted and not self._count_background()  # only root could raise its priority
+        if is_surplus or is_needlessly_slow:
             worker.stop()
         else:
             self._make_idle(worker)

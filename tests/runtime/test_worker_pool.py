@@ -340,6 +340,30 @@ def test_the_new_tasks_of_many_users_take_turns_at_the_normal_priority(monkeypat
     asyncio.run(scenario())
 
 
+def test_a_worker_is_demoted_under_contention_and_replaced_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "CONTENTION_USERS", 2)
+    monkeypatch.setattr(pool, "LONG_SLEEP_S", TIMEOUT_S)
+
+    async def scenario() -> None:
+        with closing(PoolHarness()) as harness:
+            harness.submit(user=1)
+            await gets_task(background := await harness.new_worker("sha256sum", "/dev/zero"))
+            await eventually_async(lambda: harness.is_lowered(0))
+            harness.submit(user=2)
+            await gets_task(demoted := await harness.new_worker())
+            assert os.getpriority(os.PRIO_PROCESS, harness.processes[1].pid) >= priority.CONTENDED_NICENESS
+            assert harness.workers.has_heavy_load()
+
+            background.close()
+            await eventually_async(lambda: harness.answered)
+            assert not harness.workers.has_heavy_load()
+            send(demoted, TaskResult())
+            await eventually_async(harness.processes[1].poll)
+            assert harness.answered == [1, 2]
+
+    asyncio.run(scenario())
+
+
 def test_lowering_a_process_leaves_the_session_of_others_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[str] = []
     monkeypatch.setattr(Path, "write_text", lambda file, text: written.append(f"{file} {text}"))

@@ -12,6 +12,7 @@ import pytest
 
 from nodes.core.membership import REMOVE, MembershipCommand
 from nodes.gateway.sessions.base import users
+from nodes.gateway.sessions.handler import PARAMETERS_PER_TURN
 from nodes.gateway.sessions.manager import SILENT_MS
 from nodes.gateway.sessions.store.runner import SessionRunner
 from nodes.sql.privileges import ROLES_ENTRY
@@ -165,6 +166,15 @@ def test_a_select_that_writes_does_not_hide_its_commit_behind_an_error(messages:
         assert other.run("SELECT count(*) FROM t") == only(8)
         assert session.run(SET_KEY, *messages)[-1] == "08006"
         assert other.run("SELECT count(*) FROM t") == only(9)
+
+
+def test_parameters_keep_their_places_when_a_bind_takes_several_turns() -> None:
+    count = 2 * PARAMETERS_PER_TURN + 1
+    values = [b"%d" % number for number in range(1, count)]
+    array = ", ".join(f"${number}" for number in range(1, count + 1))
+    with two_sessions() as (_, session, _):
+        answers = session.run(parse(f"SELECT ARRAY[{array}]::text[]"), bind(*values, None), execute(), SYNC)
+        assert answers[-2] == ["{" + b",".join(values).decode() + ",NULL}"]
 
 
 def test_a_select_that_locks_commits_only_after_its_rows_are_sent() -> None:

@@ -396,7 +396,7 @@ class CpuThrottle:
 
     def on_begin(self, caller: str, queue: object) -> None:
         if self.is_paced(caller):
-            self._next_paced_at[queue] = self._clock() + min(MAX_GAP_S, CHEAP_S / self._rate)
+            self._next_paced_at[queue] = self._clock() + min(MAX_GAP_S, self._average_s[caller] / self._rate)
         self._average_s.setdefault(caller, CHEAP_S)
         if len(self._average_s) > MAX_CACHED_CALLERS:
             del self._average_s[next(iter(self._average_s))]
