@@ -21,6 +21,7 @@ from django import db
 from django.conf import settings
 from django.db import models, transaction
 from django.db.models.functions import Concat
+from psycopg import IsolationLevel
 
 from monitoring.selfcheck.checker.history import APPEND, DID_NOT_HAPPEN, HAPPENED, LIST, UNKNOWN, HistoryTxn, MicroOp
 from tests.support.waiting import TIMEOUT_S, eventually
@@ -41,6 +42,8 @@ def rest_client(url: str = URL, token: str = "") -> httpx.Client:
 
 
 def create_model(databases: dict[str, Any]) -> Any:
+    # The history is checked for strict serializability, which SQL sessions have only on request.
+    databases["default"].setdefault("OPTIONS", {})["isolation_level"] = IsolationLevel.SERIALIZABLE
     settings.configure(DATABASES=databases)
     django.setup()
 
