@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 
 from nodes.core.membership import Members
 from nodes.core.replicated_log import LogPosition
-from nodes.core.txn.messages import Outcome, ReadIndexResponse
+from nodes.core.txn.messages import Outcome, ReadIndexResponse, SnapshotRows
 from nodes.sql.privileges import ROLES_ENTRY
 from tests.sim.env.timeline import MS
 from tests.sim.lockstep import USER, Client, LockstepCluster, lockstep, roles_sql
+from tests.sim.workloads.operations import as_received
 from txstore.protocol import ids
 from txstore.protocol.requests import Isolation
 
@@ -40,6 +42,7 @@ def bank() -> Iterator[tuple[LockstepCluster, int, int, int]]:
 
 def test_a_deposed_leader_serves_no_fresh_read() -> None:
     with bank() as (cluster, account, other, _):
+        Client(cluster, 1).rounds(BY_KEY, account, needs_snapshot_ts=True)  # the leader confirms an earlier timestamp
         old = cluster.depose("s1")
         voter = Client(cluster, 1)
         voter.rounds(DEPOSIT, account)
@@ -93,6 +96,31 @@ def test_a_join_asks_the_leader_if_the_local_replica_lags() -> None:
         client.rounds(DEPOSIT, account)
         for cluster.dropped in ((ReadIndexResponse,), ()):
             assert client.rows(JOIN, other) == [[1]]
+
+
+def test_a_join_does_not_see_a_commit_between_its_rounds() -> None:
+    with bank() as (cluster, account, other, _):
+        reader = Client(cluster, 1)
+        answers: list[Any] = []
+        cluster.dropped = (ReadIndexResponse, SnapshotRows)
+        reader.request(JOIN, other, timeout_ms=10_000)(answers.append)
+        cluster.run(100 * MS)
+        Client(cluster, 2).rounds(DEPOSIT, account)
+        assert not answers
+        cluster.dropped = ()
+        cluster.run_until(lambda: answers)
+        assert as_received(answers[0]).results[0].rows == [[0]]
+
+
+def test_the_shards_refuse_the_plan_of_a_replaced_view() -> None:
+    view = "CREATE OR REPLACE VIEW shown AS SELECT a.id, {} AS n FROM accounts a JOIN accounts b ON b.id = a.partner"
+    select = "SELECT n FROM shown WHERE id = $1"
+    with bank() as (cluster, account, _, _):
+        Client(cluster, 1).rounds(view.format(1))
+        assert Client(cluster, 2).rows(select, account, timeout_ms=5_000) == [[1]]
+        cluster.isolate(2, "s0")
+        Client(cluster, 1).rounds(view.format(2))
+        assert Client(cluster, 2).rows(select, account) == NO_ANSWER
 
 
 def test_a_replica_catches_up_only_with_the_entry_that_was_chosen() -> None:

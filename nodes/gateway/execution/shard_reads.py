@@ -102,18 +102,11 @@ class TablePages:
 
 
 class ShardReads:
-    """`entries` are the (id, version) pairs that the statement relies on. Its first round has a shard check them.
+    """Runs the rounds of one statement, and has a shard check the (id, version) pairs that it relies on.
     `log`, if it is a list, collects (read plan, batches, microseconds) for EXPLAIN. `touched` has one fragment for each
     table id and shard, for the statistics; it is a write if there was one."""
 
-    def __init__(
-        self,
-        statements: StatementProcessor,
-        access: ShardAccess,
-        user: int,
-        deadline: int,
-        entries: Sequence[tuple[int, int]] = (),
-    ) -> None:
+    def __init__(self, statements: StatementProcessor, access: ShardAccess, user: int, deadline: int) -> None:
         self.statements, self.access, self.user, self.deadline = statements, access, user, deadline
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
@@ -124,7 +117,8 @@ class ShardReads:
         self.source = "the gathered rows"  # for EXPLAIN
         self.touched: dict[tuple[int, str], Fragment] = {}
         self._rounds = access  # `check` replaces it for a while
-        self._unvalidated = self._entries = tuple([each for each in entries if each[0] != CATALOG_TABLE])
+        self._entries: tuple[tuple[int, int], ...] = ()
+        self._unvalidated: tuple[tuple[int, int], ...] = ()
 
     async def compute(self, work: Any) -> Any:
         return await self.statements.compute(work, self.user, self.deadline)
