@@ -43,7 +43,7 @@ class MessageReader:
         return data[0] << 8 | data[1]
 
     def integer(self) -> int:
-        data = self.take(4)  # compiled, this is several times faster than `int.from_bytes`
+        data = self.take(4)  # mypyc compiles these operators, but would have to call `int.from_bytes`
         unsigned = data[0] << 24 | data[1] << 16 | data[2] << 8 | data[3]
         return unsigned - (1 << 32) if unsigned >> 31 else unsigned
 

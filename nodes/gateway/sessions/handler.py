@@ -15,7 +15,7 @@ from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, fo
 from nodes.gateway.sessions.session import SqlSession
 from nodes.gateway.sessions.short_path import ShortPath
 from nodes.gateway.sessions.statements import cursors, utility
-from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, ResultSet, size_of
+from nodes.gateway.sessions.store.result_sets import BATCH_ROWS, CELL_BYTES, ResultSet, size_of
 from nodes.pgwire import messages, types
 from nodes.pgwire import settings as guc
 from nodes.pgwire.commands import SqlCommand
@@ -296,15 +296,18 @@ class ProtocolHandler:
                 await utility.describe(session, statement)
             value_types = await session.value_types(oids_in(formats, statement.oids))
             portal.params = await session.convert(DecodeParameters(value_types, cells, fields.at))
+        elif len(cells) <= PARAMETERS_PER_TURN:
+            portal.params = self._as_texts(cells)
         else:
-            decode = session.settings.encoding.decode
-            for first in range(0, len(cells), PARAMETERS_PER_TURN):
-                if len(cells) > PARAMETERS_PER_TURN:
+            with session.user.reserving(fields.at + CELL_BYTES * len(cells)):  # its other sessions run meanwhile
+                for first in range(0, len(cells), PARAMETERS_PER_TURN):
                     await session.user.tasks.take_turn()
-                batch = cells[first : first + PARAMETERS_PER_TURN]
-                portal.params += [None if cell is None else decode(cell) for cell in batch]
+                    portal.params += self._as_texts(cells[first : first + PARAMETERS_PER_TURN])
         session.portals.put(name, portal, portal.size)
         self._channel.send(messages.BIND_COMPLETE)
+
+    def _as_texts(self, cells: list[bytes | None]) -> messages.Row:
+        return [None if cell is None else self._session.settings.encoding.decode(cell) for cell in cells]
 
     async def _on_describe(self, fields: MessageReader) -> None:
         session, kind, name = self._session, fields.take(1), fields.string()

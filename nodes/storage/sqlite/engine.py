@@ -194,6 +194,7 @@ class SqliteEngine(SqliteStore):
     def define(self, ddl: Ddl, commit_ts: int) -> None:
         """Raises ReplicaStopped if the DDL does not match the existing tables or SQLite refuses it."""
         assert self._applying, "tables are defined between begin and commit"
+        self._unspilled.clear()  # forgets dropped tables
         try:
             self._tables.define(ddl, commit_ts)
         except (apsw.Error, ReplicaStopped) as error:

@@ -70,7 +70,7 @@ class CallerCache:
 PHASES = 10
 ANONYMOUS_SHARE = 8
 BYTES_PER_SECOND = 8 << 20
-ANONYMOUS_PER_SECOND, MIN_PER_ADDRESS = 200, 4  # each blocks the event loop for up to a millisecond (measured)
+ANONYMOUS_PER_SECOND, MIN_PER_ADDRESS = 200, 4  # each blocks the event loop for half a millisecond (measured)
 
 
 class LimitedConnection(Protocol):

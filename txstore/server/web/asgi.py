@@ -40,6 +40,7 @@ from txstore.server.web.wsgi_adapter import AUTHENTICATED, authenticate, call_ap
 
 SHARED_S = {"/healthz": 1.0, "/readyz": 1.0, "/metrics": 10.0}  # all nodes work for the last one
 SHARED_PATHS = tuple(SHARED_S)
+MAX_SHARED_JOBS = 64  # a caller can vary the Host header, and each job keeps its answer
 HEALTH_PATHS = (*SHARED_PATHS, "/api/v1/health")
 # These threads are reserved for their kind of request.
 HEALTH_THREADS, PAGE_THREADS, ANONYMOUS_THREADS = 8, 16, 8
@@ -246,7 +247,8 @@ class AsgiApplication:
         if first is not None and self._may_share(first):
             first.response.add_done_callback(follow)
         else:
-            self._shared_jobs = {key: each for key, each in self._shared_jobs.items() if self._may_share(each)}
+            latest = list(self._shared_jobs.items())[-MAX_SHARED_JOBS:]
+            self._shared_jobs = {key: each for key, each in latest if self._may_share(each)}
             self._shared_jobs[request_key] = job
             job.enter()
 
