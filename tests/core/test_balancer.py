@@ -167,6 +167,14 @@ def test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(s
         assert node not in model.nodes
 
 
+def test_nothing_moves_between_nearly_equal_nodes_that_are_far_from_the_mean() -> None:
+    model = Model(shards=4)
+    model.add(3, 4, host="shared")
+    for name, node, size in ("s1", 3, 50), ("s2", 4, 50), ("s3", 4, 1), ("s4", 4, 1):
+        model.change(name, members=Members((1, 2, node)), used_bytes=size * MIB)
+    assert not [move for move in model.settle() if move.kind != LEADER and model.groups[move.group].shard]
+
+
 def test_replicas_share_a_host_only_if_the_whole_cluster_does() -> None:
     model = Model(nodes=1)
     model.add(1, 2, 3, host="a")

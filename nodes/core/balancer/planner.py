@@ -23,7 +23,7 @@ from txstore.protocol.ids import node_name
 from txstore.protocol.placement import ADD_REPLICA, LEADER, MOVE, REMOVE_REPLICA, SPLIT, Obstacle
 
 MIN_WEIGHT = 1 << 20  # a smaller shard counts as this many bytes, so small shards are spread by their number
-TOLERANCE = 0.1  # nothing moves between two nodes that are both this close to the mean
+TOLERANCE = 0.1  # nothing moves between two nodes that are both this close to the mean, or to each other
 MIN_GAP = 1.25  # two nodes must differ by this multiple of what moves, so that noise does not move it back
 LOAD_GAP = 1.5  # the same for load, which is noisier
 MAX_SKEW = 20  # hashing makes a shard this many times larger than its sibling only if it has very few shard keys
@@ -287,7 +287,8 @@ class Planner:
             held = [group for group in groups if source in group.voters]
             for target in sorted(constraints.usable, key=lambda node: totals[node]):
                 gap = totals[source] - totals[target]
-                if gap <= 0 or max(totals[source] - mean, mean - totals[target]) <= TOLERANCE * mean:
+                are_near_mean = max(totals[source] - mean, mean - totals[target]) <= TOLERANCE * mean
+                if are_near_mean or gap <= TOLERANCE * totals[target]:  # zones can keep both far from the mean
                     break
                 if (group := self._best_replica(held, source, target, gap)) is not None:
                     yield replica_move(group, source, target, self._imbalance(group, source, target))
