@@ -65,6 +65,7 @@ class LockTable:
     def __init__(self) -> None:
         self._holders: dict[Resource, dict[bytes, int]] = {}
         self._held: dict[bytes, dict[Resource, int]] = {}
+        self._counts: dict[bytes, dict[int, int]] = {}  # of `_held`, by table
         self._priorities: dict[bytes, bytes] = {}
         self._waiters: dict[bytes, Waiter] = {}
         self._queues: dict[Resource, dict[bytes, Waiter]] = {}
@@ -129,11 +130,15 @@ class LockTable:
     def roll_back(self, txn: bytes) -> list[bytes]:
         """Leaves `txn` with the locks of its checkpoint."""
         replaced = self._checkpoints[txn]
-        earlier = [(resource, replaced.get(resource, mode)) for resource, mode in self.held_by(txn).items()]
-        retained = Waiter(txn, b"", [(resource, mode) for resource, mode in earlier if mode is not None])
-        retained.priority = self._priorities.get(txn, b"")
-        self._drop(txn)
-        self._grant(retained)
+        for resource, mode in replaced.items():
+            if mode is None:
+                del self._held[txn][resource]
+                self._counts[txn][resource[0]] -= 1
+                self._drop_holder(txn, resource)
+            else:
+                self._held[txn][resource] = mode
+                self._holders[resource][txn] = mode
+        self._drop_waiter(txn)
         self.checkpoint(txn)
         return self._grant_waiters(list(replaced))
 
@@ -159,6 +164,10 @@ class LockTable:
 
     def held_by(self, txn: bytes) -> dict[Resource, int]:
         return self._held.get(txn, {})
+
+    def counts_of(self, txn: bytes) -> dict[int, int]:
+        """Returns how many locks `txn` holds in each table."""
+        return self._counts.get(txn, {})
 
     def requested_by(self, txn: bytes) -> list[tuple[Resource, int]]:
         return self._waiters[txn].requested
@@ -281,12 +290,15 @@ class LockTable:
     def _grant(self, waiter: Waiter) -> None:
         txn = waiter.txn
         held = self._held.setdefault(txn, {})
+        counts = self._counts.setdefault(txn, {})
         self._priorities[txn] = waiter.priority
         replaced = self._checkpoints.get(txn)
         for resource, mode in waiter.requested:
             current = held.get(resource)
             target = mode if current is None else JOIN[current][mode]
             held[resource] = target
+            if current is None:
+                counts[resource[0]] = counts.get(resource[0], 0) + 1
             if replaced is not None:
                 replaced.setdefault(resource, current)
             holders = self._holders.get(resource)
@@ -299,14 +311,18 @@ class LockTable:
         """Drops the locks and the request of `txn`, and returns their nodes."""
         touched = list(self._drop_waiter(txn))
         for resource in self._held.pop(txn, ()):
-            holders = self._holders[resource]
-            del holders[txn]
-            if not holders:
-                del self._holders[resource]
+            self._drop_holder(txn, resource)
             touched.append(resource)
+        self._counts.pop(txn, None)
         self._priorities.pop(txn, None)
         self._checkpoints.pop(txn, None)
         return touched
+
+    def _drop_holder(self, txn: bytes, resource: Resource) -> None:
+        holders = self._holders[resource]
+        del holders[txn]
+        if not holders:
+            del self._holders[resource]
 
     def _drop_waiter(self, txn: bytes) -> list[Resource]:
         waiter = self._waiters.pop(txn, None)

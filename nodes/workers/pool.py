@@ -33,6 +33,7 @@ import signal
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 import msgspec
@@ -80,6 +81,14 @@ WARMUP_ALLOWANCE_S = 0.03  # on a new connection, for PostgreSQL's empty caches
 MAINTENANCE_ALLOWANCE_S = 0.25  # at most, for the maintenance of the embedded database
 
 log = logging.getLogger("txstore.node")
+
+
+class Priority(Enum):
+    """The share of the CPU that a worker gets. It can only fall, because raising it needs root."""
+
+    NORMAL = auto()
+    DEMOTED = auto()
+    BACKGROUND = auto()
 
 
 class Flow(NamedTuple):
@@ -136,8 +145,7 @@ class Worker(asyncio.Protocol):
 
     def __init__(self, pool: WorkerPool, is_background: bool) -> None:
         self.pending: PendingTask | None = None
-        self.is_background = is_background
-        self.is_demoted = False
+        self.priority = Priority.BACKGROUND if is_background else Priority.NORMAL
         self.since = 0.0  # when it became idle or busy
         self.slept_s = 0.0  # during the current task
         self.timer: asyncio.TimerHandle | None = None  # lowers it when it is busy, and dismisses it when it is idle
@@ -179,6 +187,10 @@ class Worker(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self._pool.on_lost(self)
         self._abandon_backends([])
+
+    @property
+    def is_background(self) -> bool:
+        return self.priority is Priority.BACKGROUND
 
     @property
     def is_connected(self) -> bool:
@@ -235,7 +247,7 @@ class Worker(asyncio.Protocol):
         for process in self._processes:
             if self.is_background:
                 process.lower_priority()
-            elif self.is_demoted:
+            elif self.priority is Priority.DEMOTED:
                 process.demote()
 
     def set_sched_idle(self) -> None:
@@ -316,7 +328,8 @@ class WorkerPool:
             self._busy[queue.flow] = self._busy.get(queue.flow, 0) + 1
             self._idle.remove(worker)
             self._set_timer(worker, POLL_INTERVAL_S, self._poll_worker)
-            worker.is_demoted |= self._demotes(queue.flow)
+            if worker.priority is Priority.NORMAL and self._demotes(queue.flow):
+                worker.priority = Priority.DEMOTED
             worker.work(pending)
         for is_background in (False, True) if self._waiting else ():
             wanted = sum(
@@ -328,8 +341,11 @@ class WorkerPool:
                 self._start_worker(is_background)
 
     def _demotes(self, flow: Flow) -> bool:
-        is_exempt = flow.must_keep_up or self._usage.is_interactive(flow)
-        return self._is_contended and not is_exempt and self._count_background() > 0
+        return self._is_contended and not self._is_exempt(flow) and self._count_background() > 0
+
+    def _is_exempt(self, flow: Flow) -> bool:
+        """Returns whether the flow never gets a demoted worker."""
+        return flow.must_keep_up or self._usage.is_interactive(flow)
 
     def _next(self) -> tuple[QueueKey, Worker] | None:
         """Returns the queue whose turn it is, and an idle worker for it."""
@@ -380,6 +396,8 @@ class WorkerPool:
         if self._reserved in self._idle and self._may_use_reserved(queue.flow) and not is_background:
             return self._reserved
         candidates = [each for each in reversed(self._spare()) if each.is_background == is_background]
+        if self._is_exempt(queue.flow):
+            candidates = [each for each in candidates if each.priority is not Priority.DEMOTED]
         return min(candidates, key=lambda each: each.is_connected == queue.flow.is_for_scans, default=None)
 
     def _may_use_reserved(self, flow: Flow) -> bool:
@@ -396,7 +414,9 @@ class WorkerPool:
         if len(self._workers) + self._starting.total() < MAX_WORKERS:
             self._starting[is_background] += 1
             self._loop.create_task(self._connect(is_background))
-        elif (spare := self._spare()) and spare[0].is_background != is_background:
+        elif (spare := self._spare()) and (
+            spare[0].is_background != is_background or spare[0].priority is Priority.DEMOTED
+        ):
             self._idle.remove(spare[0])
             spare[0].stop()
 
@@ -434,7 +454,7 @@ class WorkerPool:
             if self._count_long() > MAX_LONG:
                 self._postpone(worker, pending)
                 return
-            worker.is_background = True
+            worker.priority = Priority.BACKGROUND
         becomes_slow = pending.is_long and not pending.is_slow and self._loop.time() - worker.since > SLOW_S
         if becomes_slow and self._count_slow(pending.flow) >= MAX_SLOW_PER_FLOW:
             self._postpone(worker, pending)
@@ -478,13 +498,13 @@ class WorkerPool:
         self._detach_task(worker)
         if (
             worker.is_connected
-            and not (worker.is_background or worker.is_demoted)
+            and worker.priority is Priority.NORMAL
             and self._reserved is None
             and self._may_use_reserved(pending.flow)
         ):
             self._reserved = worker
         is_surplus = worker.is_background and self._count_background() > MAX_BACKGROUND
-        is_needlessly_slow = worker.is_demoted and not self._count_background()  # only root could raise its priority
+        is_needlessly_slow = worker.priority is Priority.DEMOTED and not self._count_background()
         if is_surplus or is_needlessly_slow:
             worker.stop()
         else:

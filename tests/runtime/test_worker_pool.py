@@ -351,7 +351,7 @@ def test_a_worker_is_demoted_under_contention_and_replaced_afterwards(monkeypatc
             await eventually_async(lambda: harness.is_lowered(0))
             harness.submit(user=2)
             await gets_task(demoted := await harness.new_worker())
-            assert os.getpriority(os.PRIO_PROCESS, harness.processes[1].pid) >= priority.CONTENDED_NICENESS
+            assert os.getpriority(os.PRIO_PROCESS, harness.processes[1].pid) == priority.CONTENDED_NICENESS
             assert harness.workers.has_heavy_load()
 
             background.close()

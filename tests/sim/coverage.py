@@ -583,8 +583,8 @@ _before(ShardState, "_on_end")(lambda self, entry: _if(entry.commit and entry.tx
 
 
 @_before(Spiller, "prepare_step")
-def _settles(self: Spiller, active: Any, keep: int, callback: Any) -> Iterator[str]:
-    kept = active.write_sets[keep].spills if keep else 0
+def _settles(self: Spiller, active: Any, callback: Any) -> Iterator[str]:
+    kept = active.writes.base.spills
     yield from _if(kept < self._state.spills_of(active.txn), "spills undone for a savepoint")
 
 

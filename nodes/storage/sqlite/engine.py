@@ -85,7 +85,7 @@ class SqliteEngine(SqliteStore):
     """
 
     def __init__(self, path: Path | None, clock: Callable[[], float] = time.thread_time) -> None:
-        self._unspilled: set[int] = set()  # tables that are known to hide no rows from any snapshot
+        self._hidden: dict[int, list[tuple[int, int]]] = {}  # caches the intervals of tables (spills.py)
         self._changes: list[PreUpdate] = []
         self._dirty_rows = 0  # rows changed in the evaluations' current local transaction
         super().__init__(path, CATALOG_DDL + _ENGINE_TABLES, clock)
@@ -140,10 +140,16 @@ class SqliteEngine(SqliteStore):
 
     # -- changes since a snapshot
     def read_timestamp(self, table: int, ts: int) -> int:
-        try:
-            return spills.read_timestamp(self._main, table, ts)
-        except STORAGE_ERRORS as error:
-            raise storage_error(error, self.path) from error
+        if table not in self._hidden:
+            try:
+                list(self._main.execute(READS_SCHEMA))
+                self._hidden[table] = spills.hidden_between(self._main, table, 0, UNCOMMITTED)
+            except STORAGE_ERRORS as error:
+                raise storage_error(error, self.path) from error
+        for begin, end in self._hidden[table]:
+            if begin <= ts < end:
+                return begin - 1
+        return ts
 
     def last_change(self, table: int) -> int:
         definition = self.table(table)
@@ -176,7 +182,7 @@ class SqliteEngine(SqliteStore):
 
     def rollback(self) -> None:
         super().rollback()
-        self._unspilled.clear()  # so the next read loads the schema before its budget starts; see READS_SCHEMA
+        self._hidden.clear()  # so the next read loads the schema before its budget starts; see READS_SCHEMA
         self._watermarks = self._committed
         self._tables.restore()
 
@@ -194,7 +200,7 @@ class SqliteEngine(SqliteStore):
     def define(self, ddl: Ddl, commit_ts: int) -> None:
         """Raises ReplicaStopped if the DDL does not match the existing tables or SQLite refuses it."""
         assert self._applying, "tables are defined between begin and commit"
-        self._unspilled.clear()  # forgets dropped tables
+        self._hidden.clear()  # forgets dropped tables
         try:
             self._tables.define(ddl, commit_ts)
         except (apsw.Error, ReplicaStopped) as error:
@@ -264,7 +270,7 @@ class SqliteEngine(SqliteStore):
 
     def _step(self, step: Callable[[], None]) -> None:
         assert self._applying, "spills are written between begin and commit"
-        self._unspilled.clear()
+        self._hidden.clear()
         try:
             step()
         except (apsw.Error, ReplicaStopped) as error:
@@ -289,6 +295,7 @@ class SqliteEngine(SqliteStore):
         return is_more
 
     def _prune_rows(self, limit: int) -> bool:
+        self._hidden.clear()
         try:
             horizon = self._watermarks.horizon
             return self._tables.collect_garbage(horizon, limit) or spills.collect_garbage(self._main, horizon)
@@ -389,7 +396,8 @@ class SqliteEngine(SqliteStore):
             return ShardRows([], 0)
         try:
             if self._has_plain_rows(fragment, ts):
-                return _read_rows(self._main, fragment, [*fragment.params, *[ts] * len(fragment.tables)], budget_ms)
+                timestamps = [self.read_timestamp(table, ts) for table, _ in fragment.tables]
+                return _read_rows(self._main, fragment, fragment.params + timestamps, budget_ms)
             self._roll_back()  # ends the evaluations' transaction
             return read_at(self._main, fragment, ts, self._tables.is_materialized, budget_ms)
         except STORAGE_ERRORS as error:
@@ -401,15 +409,7 @@ class SqliteEngine(SqliteStore):
         """Returns whether a read needs nothing of what `read_at` looks up in the file."""
         if fragment.since is not None or fragment.versions is not None or ts < self._watermarks.horizon:
             return False
-        for table, _ in fragment.tables:
-            if not self._tables.is_materialized(table):
-                return False
-            if table not in self._unspilled:
-                list(self._main.execute(READS_SCHEMA))
-                if spills.hidden_between(self._main, table, 0, UNCOMMITTED):
-                    return False
-                self._unspilled.add(table)
-        return True
+        return all(self._tables.is_materialized(table) for table, _ in fragment.tables)
 
     def digest(self, tables: Sequence[TableRange], ts: int) -> Digest:
         """Only the simulator calls this, because it has no worker processes."""

@@ -217,7 +217,7 @@ class SqliteTables:
     # -- tables in the file
 
     def is_materialized(self, table: int) -> bool:
-        """Returns whether the table's layout is committed, and so visible to every connection. This is thread-safe."""
+        """Returns whether the table's layout is committed, and so visible to every connection."""
         cached = self._tables.get(table)
         return cached is not None and cached.is_materialized and table not in self._undo
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from itertools import product
 from typing import NamedTuple
 
@@ -51,7 +52,7 @@ class RandomTable:
         fragment = self.shard.fragment(sql)
         found = self.engine.evaluate([fragment])
         result = repr(found.error or (found.rows, [(image.old_key, image.row) for image in found.images]))
-        planned = dict(locks_to_acquire({}, planned_modes(fragment)))
+        planned = dict(locks_to_acquire({}, planned_modes(fragment), {}))
         return StatementResult(result, self._snapshot(fragment), self.locked(planned, found.images), planned)
 
     def _snapshot(self, fragment: Fragment) -> str:
@@ -64,7 +65,9 @@ class RandomTable:
 
     def locked(self, planned: HeldLocks, images: list[Image]) -> HeldLocks:
         held = dict(planned)
-        for resource, mode in image_locks(self.engine, held, images):
+        for resource, mode in locks_to_acquire(
+            held, image_locks(self.engine, held, images), Counter(table for table, _ in held)
+        ):
             held[resource] = JOIN[held.get(resource, mode)][mode]
         return held
 
@@ -76,7 +79,7 @@ class RandomTable:
             return {}
         self.ts += 1
         apply(self.engine, found.images, self.ts)
-        return self.locked(dict(locks_to_acquire({}, planned_modes(fragment))), found.images)
+        return self.locked(dict(locks_to_acquire({}, planned_modes(fragment), {})), found.images)
 
     def writes(self) -> list[str]:
         """Returns a DELETE, an INSERT and an UPDATE for every possible row, in random order."""

@@ -103,8 +103,8 @@ def test_a_row_inserted_deleted_and_inserted_again_has_one_image() -> None:
         shard.receive(step(number, write(name)))
     shard.receive(prepare(7))
     (entry,) = shard.apply()
-    assert sorted((image.old_key, image.row) for image in entry.images if image.old_key) == [([1], [8, 100, None])]
-    assert [image.row for image in entry.images if not image.old_key] == [[7, 70, None]]
+    assert sorted((image.old_key, image.row) for image in entry.images if image.old_key) == [([1], None)]
+    assert sorted(image.row for image in entry.images if not image.old_key) == [[7, 70, None], [8, 100, None]]
     shard.receive(Outcome(TXN, True, 90, "c1"))
     shard.apply()
     assert (shard.balance(7), shard.balance(8)) == (70, 100)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 
 import pytest
 
 from nodes.core.locks import IS, IX, JOIN, SIX, Resource, S, X
 from nodes.core.txn.messages import Voted
 from nodes.core.txn.participant import lock_planning
-from nodes.core.txn.participant.lock_planning import locks_to_acquire
 from tests.core.txn.fakes import execute, new_id
 from tests.core.txn.sql_shard import SqlShard
 from tests.sim.checks.lock_tree import holds
@@ -26,6 +26,10 @@ def _low_lock_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def keys(count: int, prefix: bytes = b"", mode: int = X) -> dict[Resource, int]:
     return {(2, prefix + b"%02d" % number): mode for number in range(count)}
+
+
+def locks_to_acquire(held: dict[Resource, int], required: dict[Resource, int]) -> list[tuple[Resource, int]]:
+    return lock_planning.locks_to_acquire(held, required, Counter(table for table, _ in held))
 
 
 def test_locks_within_the_limit_are_not_escalated_or_requested_twice() -> None:

@@ -14,13 +14,13 @@ A prepared transaction moves to the shard's replicated state. *In flight* means 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable
 
 from nodes.core.locks import Resource
 from nodes.core.replicated_log import TICK_MS
 from nodes.core.txn.messages import Execute, Refused, StepResponse
-from nodes.sql.schema import Change, Ddl, Image, ShardRows
+from nodes.core.txn.participant.write_set import WriteSet
+from nodes.sql.schema import Ddl, Image, ShardRows
 
 LOCKING, TIMESTAMPING, APPENDED, CONFIRMING, ABORTING, DONE, IDLE, EVALUATING, SPILLING = range(9)
 STATE_NAMES = (
@@ -48,25 +48,17 @@ TRANSITIONS: dict[int, tuple[int, ...]] = {
 }
 
 
-class WriteSet(NamedTuple):
-    """After a step, a transaction's changes are its first `spills` in the store, then `images`, and then `ddl`."""
-
-    spills: int
-    images: Sequence[Image]
-    ddl: Change | None = None
-
-
-NO_WRITE_SETS: dict[int, WriteSet] = {}  # all one-shot transactions share this empty `write_sets`
+NO_WRITES = WriteSet()  # all one-shot transactions share it, and it stays empty
 
 
 class ActiveTxn:
     """Holds the state of a transaction that this leader is executing."""
 
     __slots__ = (
-        "ddl", "deadline", "deferred_wounders", "staged", "early_outcome", "finish", "fragments", "gateway",
+        "ddl", "deadline", "deferred_wounders", "early_outcome", "finish", "fragments", "gateway",
         "last_contact", "images", "incarnation", "last_response", "lock_timeout_ms", "locks_rows", "min_commit_ts",
         "step", "pinged_at", "priority", "refusal", "rows", "seen_ts", "state", "stop", "txn", "waited_ticks",
-        "waits_since", "write_sets", "is_interactive", "is_woundable", "statement", "awaited", "prepares", "probes",
+        "waits_since", "writes", "is_interactive", "is_woundable", "statement", "awaited", "prepares", "probes",
         "lacks_new_ids", "last_commits",
     )  # fmt: skip
 
@@ -83,14 +75,11 @@ class ActiveTxn:
         self.step = 0  # the latest step of an interactive transaction
         self.incarnation = incarnation  # identifies this incarnation of an interactive transaction
         self.last_response: StepResponse | None = None  # the answer to the latest step
-        self.write_sets: dict[int, WriteSet] = (
-            NO_WRITE_SETS  # the changes after each step that a rollback may return to
-        )
-        self.staged: Sequence[Image] = ()  # the images that the current step builds on
+        self.writes = WriteSet() if message.step else NO_WRITES
         self.last_commits: dict[int, int] = {}  # the last change of each table before its first spill there
         self.begin(message, now)
         self.rows: list[ShardRows] = []
-        self.images: list[Image] = []
+        self.images: list[Image] = []  # of its last evaluation, and all of them once it prepares
         self.ddl: Ddl | None = None
         self.min_commit_ts = 0  # the largest oracle value seen when the transaction went in flight
         self.seen_ts = 0  # the largest applied commit_ts when its latest step ended
@@ -114,10 +103,7 @@ class ActiveTxn:
             self.awaited = []
         if message.step:
             self.step, self.last_response = message.step, None
-            self.write_sets = {
-                n: each for n, each in self.write_sets.items() if n in message.savepoints or n == message.base_step
-            }
-            self.staged = self.write_sets[message.base_step].images if message.base_step else ()
+            self.writes.begin_step(message.base_step, message.savepoints)
 
     def start_waiting(self, now: int) -> None:
         self.waits_since = now

@@ -68,11 +68,11 @@ from nodes.core.txn.participant.active_txn import (
     TIMESTAMPING,
     ActiveTxn,
     LockList,
-    WriteSet,
 )
 from nodes.core.txn.participant.row_locks import RowLocker
 from nodes.core.txn.participant.spilling import Spiller
 from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.participant.write_set import Write
 from nodes.core.txn.priorities import has_timestamp
 from nodes.core.work import Evaluate
 from nodes.sql.schema import ALL_APPLICATIONS, Fragment, Image
@@ -175,7 +175,7 @@ class Participant:
             planned = lock_planning.planned_locks(active.fragments, held)
             if active.locks_rows and (stale := lock_planning.stale_version(self.state.engine, active)) is not None:
                 planned.setdefault((stale[0], b""), IS)  # even SKIP LOCKED waits for an uncommitted schema change
-            required = lock_planning.locks_to_acquire(held, planned)
+            required = lock_planning.locks_to_acquire(held, planned, self.locks.counts_of(active.txn))
             if new_ids:  # while it waits for its entries, it must not hold up unrelated changes
                 others = [each for each in required if each[0] not in new_ids]
                 active.lacks_new_ids = not self.locks.is_free(active.txn, active.priority, others)
@@ -361,6 +361,8 @@ class Participant:
     def finish(self, active: ActiveTxn) -> None:
         active.min_commit_ts = self.max_seen_ts
         if active.finish == PREPARE or active.prepares:
+            if active.step:
+                active.images = active.writes.images()
             self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
         elif active.finish == KEEP_OPEN:
             self.interactive.done(active)
@@ -586,20 +588,23 @@ class StatementRunner:
             refusal = Refused(active.txn, self._host.group, STALE, table=stale[0], version=stale[1])
             self._participant.fail_statement(active, refusal)
             return
-        run, callback = partial(self._run, active), partial(self._on_evaluated, active)
-        self._participant.row_locker.evaluate(active, run, callback)
+        restored = active.writes.visible_to(active.fragments)
+        run = partial(self._run, active, [write.image for write in restored])
+        self._participant.row_locker.evaluate(active, run, partial(self._on_evaluated, active, restored))
 
-    def _run(self, active: ActiveTxn, fragments: Sequence[Fragment], callback: Callable[[Evaluation], None]) -> None:
-        staged = active.staged
+    def _run(
+        self,
+        active: ActiveTxn,
+        staged: list[Image],
+        fragments: Sequence[Fragment],
+        callback: Callable[[Evaluation], None],
+    ) -> None:
         if fragments and fragments[0].read_ts:
             try:
                 fragments = [snapshot_isolation.at_snapshot(self._state, active, each) for each in fragments]
             except StoreError as error:
                 callback(Evaluation([], [], error.info))
                 return
-        if staged:  # restoring the images of other tables would cost more than the statement
-            staged = _images_of(fragments, staged)
-            callback = partial(_with_other_images, active.staged, staged, callback)
         inline = self._try_inline(fragments, staged, active.is_interactive)
         if inline is not None or active.prepares:  # a step that prepares waits for no worker either
             callback(inline or Evaluation([], [], WOULD_WAIT))
@@ -613,7 +618,7 @@ class StatementRunner:
 
         active.transition(EVALUATING)
         remaining_ms = (active.deadline - self._host.now) * TICK_MS
-        work = Evaluate(list(fragments), list(staged))
+        work = Evaluate(list(fragments), staged)
         active.stop = self._host.work(work, ids.owner_of(active.txn), remaining_ms, on_result)
 
     def _try_inline(self, fragments: Sequence[Fragment], staged: Sequence[Image], may_scan: bool) -> Evaluation | None:
@@ -636,9 +641,15 @@ class StatementRunner:
             self._state.engine.is_small(table) for each in scans for table, _ in each.tables
         )
 
-    def _on_evaluated(self, active: ActiveTxn, evaluation: Evaluation, row_locks: LockList) -> None:
+    def _on_evaluated(
+        self, active: ActiveTxn, restored: list[Write], evaluation: Evaluation, row_locks: LockList
+    ) -> None:
         participant = self._participant
-        error = evaluation.error or self._check_limits(active, evaluation)
+        writes = any(fragment.writes for fragment in active.fragments)
+        size_before = active.writes.size
+        if writes and active.step and evaluation.error is None:  # if the step fails, the next one undoes this
+            active.writes.replace(restored, evaluation.images, self._state.engine)
+        error = evaluation.error or self._check_limits(active, evaluation, active.writes.size - size_before)
         if active.finish == KEEP_OPEN:
             error = snapshot_isolation.check_step(self._state, active, has_failed=error is not None) or error
         self._host.trace_event(
@@ -647,44 +658,30 @@ class StatementRunner:
         if error is not None:
             participant.fail_statement(active, Refused(active.txn, self._host.group, FAILED, error=error))
             return
-        active.rows, active.images = evaluation.rows, evaluation.images
-        held = participant.locks.held_by(active.txn)
-        changed = active.images
-        if active.staged:  # the earlier steps have locked theirs
-            changed = _images_of([each for each in active.fragments if each.writes], changed)
-        required = row_locks + lock_planning.image_locks(self._state.engine, held, changed)
-        if active.finish == KEEP_OPEN:
-            required += participant.spiller.table_locks(active.txn, active.images)
+        active.rows = evaluation.rows
+        active.images = evaluation.images
+        required = row_locks + self._write_locks(active) if writes else row_locks
         if required and not participant.locks.request(active.txn, active.priority, required):
+            active.writes.undo_step()
             participant.wait(active)  # it is evaluated again later, because the holder may change the rows
             return
         participant.finish(active)
 
-    def _check_limits(self, active: ActiveTxn, evaluation: Evaluation) -> ErrorInfo | None:
+    def _write_locks(self, active: ActiveTxn) -> LockList:
+        locks = self._participant.locks
+        held = locks.held_by(active.txn)
+        wanted = lock_planning.image_locks(self._state.engine, held, active.images)
+        required = lock_planning.locks_to_acquire(held, wanted, locks.counts_of(active.txn))
+        return required + self._participant.spiller.table_locks(active) if active.step else required
+
+    def _check_limits(self, active: ActiveTxn, evaluation: Evaluation, added_bytes: int) -> ErrorInfo | None:
         """An interactive transaction has limits for each step, and none for their sum."""
         if active.finish != KEEP_OPEN:
             return limits.check_limits(evaluation.images, evaluation.rows)
         if active.fragments and 0 < active.fragments[0].read_ts < self._state.watermarks.horizon:
             return SnapshotTooOld("the statement's snapshot has expired while it ran; run it again").info
-        return limits.check_limits((), evaluation.rows) or self._participant.spiller.check_limits(
-            active, evaluation.images
-        )
-
-
-def _images_of(fragments: Sequence[Fragment], images: Sequence[Image]) -> list[Image]:
-    tables = {table for each in fragments for table, _ in each.tables}
-    return [image for image in images if image.table in tables]
-
-
-def _with_other_images(
-    images: Sequence[Image], restored: list[Image], callback: Callable[[Evaluation], None], found: Evaluation
-) -> None:
-    """Completes an evaluation that has got only the `restored` ones of the transaction's `images`."""
-    if found.error is not None:
-        callback(found)
-    else:
-        tables = {image.table for image in restored}
-        callback(Evaluation(found.rows, [image for image in images if image.table not in tables] + found.images))
+        error = limits.check_limits((), evaluation.rows) or limits.check_step_size(added_bytes)
+        return error or self._participant.spiller.check_room(active)
 
 
 class StepRunner:
@@ -764,9 +761,7 @@ class StepRunner:
             return  # only its entry may end it, and the gateway sends this step again
         elif message.txn in self._tentative:
             self._unprepare(message)
-        elif message.incarnation != active.incarnation or (
-            message.base_step and message.base_step not in active.write_sets
-        ):
+        elif message.incarnation != active.incarnation or not active.writes.has_savepoint(message.base_step):
             participant.drop(active, self.state_lost(message.txn))
             participant.run()
         elif active.state == IDLE:
@@ -790,7 +785,7 @@ class StepRunner:
     def _run_step(self, active: ActiveTxn, message: Execute) -> None:
         active.begin(message, self._host.now)
         self._participant.enter_statement(active, message.statement)
-        self._participant.spiller.prepare_step(active, message.base_step, lambda: self._on_step_ready(active, message))
+        self._participant.spiller.prepare_step(active, lambda: self._on_step_ready(active, message))
 
     def _on_step_ready(self, active: ActiveTxn, message: Execute) -> None:
         if message.restart == RELEASE:
@@ -805,7 +800,8 @@ class StepRunner:
         elif active.finish == CONFIRM:
             self._confirm(active)
         else:
-            active.rows, active.images = [], list(active.staged)
+            active.rows = []
+            active.images = []
             self._participant.finish(active)
 
     # -- tentative prepares
@@ -833,7 +829,7 @@ class StepRunner:
 
     def done(self, active: ActiveTxn) -> None:
         spills, ddl = self._participant.state.spills_of(active.txn), lock_planning.ddl_to_spill(active.fragments)
-        active.write_sets[active.step] = WriteSet(spills, active.images, ddl)
+        active.writes.end_step(active.step, spills, ddl)
         response = StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows)
         response.is_prepared = active.prepares
         self._end_step(active, response)
@@ -878,7 +874,7 @@ class StepRunner:
 
     def _confirm(self, active: ActiveTxn) -> None:
         """Confirms by a read index. `seen_ts` dates from the last step, because later commits were not read."""
-        if active.staged or active.txn in self._participant.state.spilled:
+        if active.writes.tables or active.txn in self._participant.state.spilled:
             reason = f"it wrote at {self._host.group}, so it cannot end as a read-only transaction"
             self._participant.drop(active, self._ended(active.txn, reason))
             self._participant.run()

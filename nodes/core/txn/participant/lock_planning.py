@@ -140,9 +140,8 @@ def _is_stale_ddl(engine: Engine, fragment: Fragment) -> bool:
     return fragment.ddl is not None and fragment.ddl.version <= engine.catalog_version
 
 
-def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[Image]) -> LockList:
-    """Returns the missing locks among X on each image's old and new key, or NX if they are the same, and IX on the
-    nodes above them."""
+def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[Image]) -> dict[Resource, int]:
+    """Returns X on each image's old and new key, or NX if they are the same, and IX on the nodes above them."""
     required: dict[Resource, int] = {}
     for image in images:
         if held.get((image.table, b"")) == X:
@@ -158,19 +157,20 @@ def image_locks(engine: Engine, held: Mapping[Resource, int], images: Sequence[I
                 required[image.table, path.pop()] = X if image.old_key != new_key else NX
                 for prefix in path:
                     required[image.table, prefix] = IX
-    return locks_to_acquire(held, required)
+    return required
 
 
-def locks_to_acquire(held: Mapping[Resource, int], required: Mapping[Resource, int]) -> LockList:
+def locks_to_acquire(
+    held: Mapping[Resource, int], required: Mapping[Resource, int], counts: Mapping[int, int]
+) -> LockList:
     """Returns the locks that `required` adds to `held`. If a table would have more than MAX_LOCKS, escalates to the
-    topmost prefixes, and to the whole table if these are still too many."""
+    topmost prefixes, and to the whole table if these are still too many. `counts` counts `held` by table."""
     if len(held) + len(required) <= MAX_LOCKS:
         return _missing_locks(held, required)
     escalated: dict[Resource, int] = {}
     for table in dict.fromkeys(table for table, _ in required):
-        escalated |= _escalated(
-            held, {resource: mode for resource, mode in required.items() if resource[0] == table}, table
-        )
+        in_table = {resource: mode for resource, mode in required.items() if resource[0] == table}
+        escalated |= _escalated(held, in_table, table, counts.get(table, 0))
     return _missing_locks(held, escalated)
 
 
@@ -182,9 +182,10 @@ def _missing_locks(held: Mapping[Resource, int], required: Mapping[Resource, int
     ]
 
 
-def _escalated(held: Mapping[Resource, int], required: dict[Resource, int], table: int) -> dict[Resource, int]:
-    """Returns the locks needed in one table, escalated if they are too many."""
-    count = sum(resource[0] == table for resource in held)
+def _escalated(
+    held: Mapping[Resource, int], required: dict[Resource, int], table: int, count: int
+) -> dict[Resource, int]:
+    """Returns the locks needed in one table, escalated if they are too many beside the `count` held ones."""
     if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
         return required
     required = {resource: COARSE[mode] for resource, mode in required.items()}

@@ -16,17 +16,17 @@ drawn under the table's lock and before the prepare, so it is above all earlier 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import copy
 from functools import partial
 
-from nodes.core import limits
-from nodes.core.engine import Engine, StoreBlocked
+from nodes.core.engine import StoreBlocked
 from nodes.core.host import Host
 from nodes.core.locks import HIGHEST_PRIORITY, LockTable, Resource, X
 from nodes.core.txn.entries import Spill, UndoSpill, encode
-from nodes.core.txn.participant.active_txn import IDLE, SPILLING, ActiveTxn, LockList, WriteSet
+from nodes.core.txn.participant.active_txn import IDLE, SPILLING, ActiveTxn, LockList
 from nodes.core.txn.participant.state import ShardState
+from nodes.core.txn.participant.write_set import TableWrites, Write
 from nodes.sql.schema import Change, Image
 from txstore.errors import ErrorInfo
 
@@ -72,20 +72,19 @@ class Spiller:
 
     # -- the end of a step
 
-    def check_limits(self, active: ActiveTxn, images: Sequence[Image]) -> ErrorInfo | None:
-        """Returns an error if the step that led to `images` is too large, or if this shard cannot spill."""
-        if _weight(images) <= SPILL_ROWS:
+    def check_room(self, active: ActiveTxn) -> ErrorInfo | None:
+        """Returns an error if the transaction may have to spill, and this shard cannot."""
+        if self._host.refusal is None or _weight(active.writes.tables.values()) <= SPILL_ROWS:
             return None
-        size = len(encode(images))
-        return limits.check_step_size(size - len(encode(active.staged))) or copy(self._host.refusal)
+        return copy(self._host.refusal)
 
-    def table_locks(self, txn: bytes, images: Sequence[Image]) -> LockList:
+    def table_locks(self, active: ActiveTxn) -> LockList:
         """Returns X locks on the tables with the most images, so that the others have at most MAX_BUFFERED_ROWS."""
-        if _weight(images) <= MAX_BUFFERED_ROWS:
+        tables = active.writes.tables
+        if _weight(tables.values()) <= MAX_BUFFERED_ROWS:
             return []
-        held = self._locks.held_by(txn)
-        tables = _by_table([image for image in images if not _holds_exclusive(held, image.table)])
-        weights = sorted([(_weight(rows), table) for table, rows in tables.items()])
+        held = self._locks.held_by(active.txn)
+        weights = sorted([(_weight([tables[table]]), table) for table in tables if not _holds_exclusive(held, table)])
         required: LockList = []
         while sum([weight for weight, _ in weights]) > MAX_BUFFERED_ROWS:
             required.append(((weights.pop()[1], b""), X))
@@ -93,18 +92,20 @@ class Spiller:
 
     # -- the beginning of a step
 
-    def prepare_step(self, active: ActiveTxn, base_step: int, callback: Callable[[], None]) -> None:
-        """Brings the store to the state of the step `base_step`, spills what is due, and calls `callback`."""
-        spills = active.write_sets[base_step].spills if base_step else 0
+    def prepare_step(self, active: ActiveTxn, callback: Callable[[], None]) -> None:
+        """Brings the store to the state that the step builds on, spills what is due, and calls `callback`."""
+        base = active.writes.base
+        spills = base.spills
         if spills < self._state.spills_of(active.txn):  # the images fit only the definitions that the undo brings back
-            self._run_job(active, spills, [], partial(self.prepare_step, active, base_step, callback))
+            self._run_job(active, spills, [], partial(self.prepare_step, active, callback))
             return
-        ddl = active.write_sets[base_step].ddl if base_step else None
+        ddl = base.ddl
         batches = self._take_batches(active, SPILL_ROWS) if ddl is None else [*self._take_batches(active, 0), ddl]
         if not batches:
             callback()
             return
-        active.write_sets[base_step] = WriteSet(spills + len(batches), active.staged)
+        base.spills += len(batches)
+        base.ddl = None
         for batch in batches:
             for table in batch.ids if isinstance(batch, Change) else [batch[0].table]:
                 if table not in active.last_commits:
@@ -128,16 +129,15 @@ class Spiller:
         self._start(active.txn, _SpillJob(spills, batches, ready))
 
     def _take_batches(self, active: ActiveTxn, kept_rows: int) -> list[Batch]:
-        """Takes the images of the tables that the transaction has locked out of `active.staged`, if they exceed
-        `kept_rows`."""
-        if _weight(active.staged) <= kept_rows:
+        """Takes the images of the tables that the transaction has locked, if they exceed `kept_rows`."""
+        tables = active.writes.tables
+        if _weight(tables.values()) <= kept_rows:
             return []
         held = self._locks.held_by(active.txn)
-        due = [image for image in active.staged if _holds_exclusive(held, image.table)]
-        if _weight(due) <= kept_rows:
+        due = [table for table in tables if _holds_exclusive(held, table)]
+        if _weight([tables[table] for table in due]) <= kept_rows:
             return []
-        active.staged = [image for image in active.staged if not _holds_exclusive(held, image.table)]
-        return [batch for rows in _by_table(due).values() for batch in _batches(_in_order(self._state.engine, rows))]
+        return [batch for writes in active.writes.take_for_spill(due) for batch in _batches(writes)]
 
     # -- the end of a transaction
 
@@ -204,37 +204,24 @@ def _holds_exclusive(held: Mapping[Resource, int], table: int) -> bool:
     return held.get((table, b"")) == X
 
 
-def _weight(images: Sequence[Image]) -> int:
-    """Returns how many rows the images count as."""
-    return max(len(images), max(len(encode(images)), sum([each.old_bytes for each in images])) // ROW_BYTES)
+def _weight(tables: Iterable[TableWrites]) -> int:
+    """Returns how many rows their images count as."""
+    rows = 0
+    size = 0
+    for table in tables:
+        rows += len(table.by_key)
+        size += max(table.size, table.old_bytes)
+    return max(rows, size // ROW_BYTES)
 
 
-def _by_table(images: Sequence[Image]) -> dict[int, list[Image]]:
-    found: dict[int, list[Image]] = {}
-    for image in images:
-        found.setdefault(image.table, []).append(image)
-    return found
-
-
-def _in_order(engine: Engine, images: list[Image]) -> list[Image]:
-    """Orders the images of one table so that they can be installed one by one. A row may take the key that another one
-    gives up, so a change of key becomes a delete and an insert, and all deletes come first."""
-    table = engine.table(images[0].table)
-    assert table is not None, "an image names a table that this shard does not have"
-    deletes, writes = list[Image](), list[Image]()
-    for image in images:
-        if image.row is None:
-            deletes.append(image)
-        elif image.old_key is None or image.old_key == [image.row[at] for at in table.primary_key]:
-            writes.append(image)
-        else:
-            deletes.append(Image(image.table, image.old_key, image.old_ts, None, image.old_bytes))
-            writes.append(Image(image.table, None, 0, image.row))
-    return deletes + writes
-
-
-def _batches(images: list[Image]) -> list[list[Image]]:
-    if len(images) == 1 or (len(images) <= SPILL_ROWS and _weight(images) <= SPILL_ROWS):
-        return [images]
-    half = len(images) // 2
-    return _batches(images[:half]) + _batches(images[half:])
+def _batches(writes: list[Write]) -> list[list[Image]]:
+    batches: list[list[Image]] = []
+    room = 0
+    for write in writes:
+        size = max(write.size, write.image.old_bytes, ROW_BYTES)
+        if size > room:
+            batches.append([])
+            room = SPILL_ROWS * ROW_BYTES
+        batches[-1].append(write.image)
+        room -= size
+    return batches

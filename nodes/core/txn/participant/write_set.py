@@ -1,0 +1,210 @@
+"""Keeps the uncommitted rows of an interactive transaction on a shard's leader, by key and with an undo log.
+
+A step gets only the images that its planned locks name, and going back touches only the rows that have changed since.
+So a step costs what it does, however many came before it (docs/architecture/5-shard-transactions.md).
+
+*Invariants*: a key has at most one image, and no image changes its key. So images can be installed in any order.
+A fragment reads and writes no row outside of its planned locks, unless these are all intention locks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Sequence
+
+from nodes.core.engine import Engine
+from nodes.core.locks import Resource
+from nodes.core.txn.entries import encode
+from nodes.sql import keys
+from nodes.sql.schema import Change, Fragment, Image
+
+
+class Write:
+    """An image with its `size` in bytes, and its `path` in the lock tree, which ends with its key."""
+
+    __slots__ = ("image", "path", "size")
+
+    def __init__(self, image: Image, path: list[bytes]) -> None:
+        self.image = image
+        self.path = path
+        self.size = len(encode(image))
+
+
+class TableWrites:
+    """The writes of one table. `size` is the sum of theirs, and `old_bytes` that of their images."""
+
+    __slots__ = ("by_key", "by_prefix", "old_bytes", "size")
+
+    def __init__(self) -> None:
+        self.by_key: dict[bytes, Write] = {}
+        self.by_prefix: dict[bytes, dict[bytes, Write]] = {}
+        self.size = 0
+        self.old_bytes = 0
+
+    def under(self, node: bytes) -> Iterable[Write]:
+        """Returns the writes at or below a node of the lock tree."""
+        if not node:
+            return self.by_key.values()
+        if node in self.by_prefix:
+            return self.by_prefix[node].values()
+        return [self.by_key[node]] if node in self.by_key else []
+
+    def add(self, write: Write) -> None:
+        key = write.path[-1]
+        self.by_key[key] = write
+        for prefix in write.path[:-1]:
+            self.by_prefix.setdefault(prefix, {})[key] = write
+        self.size += write.size
+        self.old_bytes += write.image.old_bytes
+
+    def pop(self, key: bytes) -> Write | None:
+        write = self.by_key.pop(key, None)
+        if write is None:
+            return None
+        for prefix in write.path[:-1]:
+            del self.by_prefix[prefix][key]
+            if not self.by_prefix[prefix]:
+                del self.by_prefix[prefix]
+        self.size -= write.size
+        self.old_bytes -= write.image.old_bytes
+        return write
+
+
+class Savepoint:
+    """The end of a step. The transaction's changes were then its first `spills` in the store, its images, and `ddl`.
+
+    `undo` has the writes of that time (None: no write) for the keys that changed before the next savepoint."""
+
+    __slots__ = ("ddl", "spills", "step", "undo")
+
+    def __init__(self, step: int, spills: int, ddl: Change | None) -> None:
+        self.step = step
+        self.spills = spills
+        self.ddl = ddl
+        self.undo: dict[Resource, Write | None] = {}
+
+
+class WriteSet:
+    """The images of one transaction. `tables` has only the tables with images, and `size` counts their bytes."""
+
+    def __init__(self) -> None:
+        self.tables: dict[int, TableWrites] = {}
+        self.size = 0
+        self._savepoints = [Savepoint(0, 0, None)]
+
+    # -- images
+
+    def images(self) -> list[Image]:
+        return [write.image for table in self.tables.values() for write in table.by_key.values()]
+
+    def visible_to(self, fragments: Sequence[Fragment]) -> list[Write]:
+        """Returns the writes that the fragments may read, change or collide with."""
+        visible: dict[Write, None] = {}
+        for fragment in fragments:
+            for table, _ in fragment.tables:
+                if fragment.sql and table in self.tables:
+                    nodes = [lock.key for lock in fragment.locks if lock.table == table and not lock.is_intention]
+                    for node in nodes or [b""]:
+                        for write in self.tables[table].under(node):
+                            visible[write] = None
+        return list(visible)
+
+    def replace(self, restored: Sequence[Write], images: Sequence[Image], engine: Engine) -> None:
+        """Takes the `images` of an evaluation that ran on the `restored` writes."""
+        for write in restored:
+            self._change(write.image.table, write.path[-1], None)
+        table_id = -1
+        for image in images:
+            if image.table != table_id:
+                table_id = image.table
+                table = engine.table(table_id)
+                assert table is not None, "an image names a table that this shard does not have"
+                positions = table.primary_key
+                path_of = keys.path_encoder(tuple([table.columns[at].type for at in positions]))
+            old_key = image.old_key
+            new_key = None if image.row is None else [image.row[at] for at in positions]
+            if old_key is None or new_key is None or old_key == new_key:
+                self._add(image, path_of(old_key or new_key or []))
+            else:
+                self._add(Image(table_id, old_key, image.old_ts, None, image.old_bytes), path_of(old_key))
+                self._add(Image(table_id, None, 0, image.row), path_of(new_key))
+
+    def _add(self, image: Image, path: list[bytes]) -> None:
+        table = self.tables.get(image.table)
+        other = None if table is None else table.by_key.get(path[-1])
+        if other is not None:  # one row has left this key, and another has taken it
+            delete, insert = (image, other.image) if image.row is None else (other.image, image)
+            assert delete.row is None, "a step has written a key outside of its planned locks"
+            assert insert.old_key is None, "a step has written a key outside of its planned locks"
+            image = Image(image.table, delete.old_key, delete.old_ts, insert.row, delete.old_bytes)
+        self._change(image.table, path[-1], Write(image, path))
+
+    def take_for_spill(self, tables: Sequence[int]) -> list[list[Write]]:
+        """Removes the writes of these tables from the state of the `base`. Earlier savepoints keep theirs."""
+        base = self._savepoints.pop()
+        taken = [list(self.tables[table].by_key.values()) for table in tables]
+        for writes in taken:
+            for write in writes:
+                self._change(write.image.table, write.path[-1], None)
+        self._savepoints.append(base)
+        return taken
+
+    def _change(self, table: int, key: bytes, write: Write | None) -> None:
+        undo = self.base.undo
+        resource = (table, key)
+        if undo.setdefault(resource, self._swap(table, key, write)) is write:
+            del undo[resource]  # or the log would grow with each row that is inserted and then spilled
+
+    def _swap(self, table_id: int, key: bytes, write: Write | None) -> Write | None:
+        table = self.tables.get(table_id)
+        if table is None:
+            table = self.tables[table_id] = TableWrites()
+        self.size -= table.size
+        previous = table.pop(key)
+        if write is not None:
+            table.add(write)
+        self.size += table.size
+        if not table.by_key:
+            del self.tables[table_id]
+        return previous
+
+    # -- savepoints
+
+    @property
+    def base(self) -> Savepoint:
+        """Returns the savepoint that the running step builds on."""
+        return self._savepoints[-1]
+
+    def has_savepoint(self, step: int) -> bool:
+        return any(savepoint.step == step for savepoint in reversed(self._savepoints))
+
+    def end_step(self, step: int, spills: int, ddl: Change | None) -> None:
+        self._savepoints.append(Savepoint(step, spills, ddl))
+
+    def undo_step(self) -> None:
+        """Goes back to the `base`."""
+        undo = self.base.undo
+        for (table, key), write in undo.items():
+            self._swap(table, key, write)
+        undo.clear()
+
+    def begin_step(self, base_step: int, kept_steps: Container[int]) -> None:
+        """Goes back to the end of `base_step`, and forgets the savepoints before it that are not among `kept_steps`."""
+        self.undo_step()
+        while self.base.step > base_step:
+            self._savepoints.pop()
+            self.undo_step()
+        kept = self._savepoints[:1]
+        for savepoint in self._savepoints[1:]:
+            if savepoint.step == base_step or savepoint.step in kept_steps:
+                kept.append(savepoint)
+            else:
+                self._release(savepoint, kept[-1])
+        self._savepoints = kept
+
+    def _release(self, savepoint: Savepoint, earlier: Savepoint) -> None:
+        is_last_change = savepoint is self._savepoints[-2]
+        for resource, write in savepoint.undo.items():
+            if earlier.undo.setdefault(resource, write) is None and is_last_change:
+                table = self.tables.get(resource[0])
+                if table is None or resource[1] not in table.by_key:
+                    del earlier.undo[resource]  # see `_change`
