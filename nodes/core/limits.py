@@ -9,6 +9,7 @@ from txstore.errors import ErrorInfo, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES, NUMBER_BYTES
 
 INLINE_BUDGET_MS = 5.0  # a statement may block the event loop this long; a worker process runs slower ones
+BATCH_ROW_MS = 0.03  # each row of a batch adds this much; a worker would cost the event loop more than it saves
 MAX_INLINE_FRAGMENTS = 100
 MAX_INLINE_SCANS = 8
 MAX_INLINE_VALUES = 2_000  # measured: an INSERT of more values hardly ever ends within INLINE_BUDGET_MS
@@ -20,6 +21,11 @@ STATEMENT_TIMEOUT = ErrorInfo("too_large", "canceling statement due to statement
 def may_run_inline(fragments: Sequence[Fragment]) -> bool:
     """Returns whether to try the event loop first, because there are few fragments and all use keys."""
     return is_small_batch(fragments) and all(f.point or f.is_narrow for f in fragments)
+
+
+def budget_ms(fragments: Sequence[Fragment]) -> float:
+    """Returns how long the event loop may evaluate the fragments."""
+    return INLINE_BUDGET_MS + BATCH_ROW_MS * sum([len(fragment.batch) for fragment in fragments])
 
 
 def is_small_batch(fragments: Sequence[Fragment]) -> bool:

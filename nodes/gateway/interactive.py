@@ -97,7 +97,7 @@ class InteractiveTxn:
         )
         self.session.is_interactive = True
         self.record = host.trace.begin(txn, attempt=1, shards=[], statements=[], before=None)
-        self._access = LockingAccess(self.session, self.record)
+        self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now
         self.last: list[Statement] = []  # the beginning of its current or last statements
         self.seq, self.op = 0, RUN
@@ -118,6 +118,11 @@ class InteractiveTxn:
     @property
     def rows_written(self) -> int:
         return self._access.rows_written
+
+    @property
+    def has_due_checks(self) -> bool:
+        """Returns whether the parts of a COPY have left checks for its end."""
+        return not all(map(self._access.is_deferred, self._access.deferred))
 
     @property
     def snapshot_ts(self) -> int:
@@ -241,6 +246,10 @@ class InteractiveTxn:
             self._access.repeatable_ts = 0
 
     async def _run_planned(self, statements: list[Statement], bounds: list[BoundStatement], deadline: int) -> Results:
+        self._access.allows_buffering = _allows_buffering(statements, bounds[0])
+        if self._access.buffered and not self._access.allows_buffering:
+            self.session.lock_timeout_ms = statements[0].lock_timeout_ms
+            await self._access.flush(deadline)
         if bounds[0].kind != DDL:
             return await self._execution(deadline).run_with_locks(
                 statements, self._now_us, self._on_planned, bounds, partial(replay, self._begin_ddl)
@@ -307,11 +316,12 @@ class InteractiveTxn:
         self.session.abort_if_split(self._host.shards.retired)
         if self.is_done:
             return
+        access = self._access
         if self._ddl is not None:
             self._task = Task(
                 self._check_with_ddl(self._ddl, conditions, deadline), partial(self._on_checked, deadline)
             )
-        elif conditions or self._access.deferred or has_last_writes(self._registry.gateway, self._access):
+        elif conditions or access.deferred or access.buffered or has_last_writes(self._registry.gateway, access):
             checking = self._execution(deadline).check_and_prepare(conditions, self._now_us)
             self._task = Task(checking, partial(self._on_checked, deadline))
         else:
@@ -394,6 +404,18 @@ class InteractiveTxn:
             Task(waiting, lambda _: self._respond(result))
         else:
             self._respond(result if response is None else response)
+
+
+def _allows_buffering(statements: list[Statement], first: BoundStatement) -> bool:
+    """A call that meets buffered entries runs again, which must not repeat code or use up values of sequences. Under
+    SERIALIZABLE, readers lock ranges of indexes, so late entries would cause more deadlocks."""
+    statement = statements[0]
+    if len(statements) > 1 or statement.isolation is not Isolation.READ_COMMITTED or statement.fires_triggers:
+        return False
+    if first.gathered is None:
+        return first.is_direct
+    plan = first.gathered.plan
+    return plan.bound_plan is not None or not (plan.runs_code or plan.sequences or plan.has_effects)
 
 
 def _refuse_catalog_locks(bounds: list[BoundStatement]) -> None:

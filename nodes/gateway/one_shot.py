@@ -46,17 +46,16 @@ from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess
 from nodes.gateway.execution.effects import add_sequence_effects, extended
 from nodes.gateway.execution.executor import Executor, needs_pages
-from nodes.gateway.execution.inline import InlineExecutor, SingleRound
 from nodes.gateway.execution.multi_step import TxnBody, attempt_in_steps
 from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.schema_changes import SchemaChanger, wait_for_catalog
 from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.single_round import SingleRound, single_round
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
 from nodes.messages import CHANGED_NOTHING
 from nodes.recorders import activity
 from nodes.recorders.trace import AttemptRecord
-from nodes.sql.gather.reads import ReadContext
 from nodes.sql.interruptions import SelectLocks, SelectWrites, missing_lock
 from nodes.sql.plan import BoundStatement
 from nodes.sql.prepare import refuse_locks_on_system_tables
@@ -430,8 +429,7 @@ class OneShotRequest:
         bound, request = self.bounds[0], self.request
         if bound.gathered is None or self._priority or len(self.bounds) > 1 or request.conditions or request.key:
             return None
-        executor = InlineExecutor(self._gateway, ReadContext(0, self._host.shards), bound, bound.gathered)
-        self._round = single = await executor.single_round(self._deadline)
+        self._round = single = await single_round(self._gateway, bound, bound.gathered, self._deadline)
         if single is None:
             return None
         outcome = await self._attempt(single.parts, None)

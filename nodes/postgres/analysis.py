@@ -20,9 +20,9 @@ from nodes.postgres.database import EmbeddedDatabase, type_id
 from nodes.postgres.loader import set_clock_sql, time_settings_sql
 from nodes.postgres.rewriting import date_parameters, mentions_keywords, time_literals, with_calls, with_type_names
 from nodes.sql import routines, text, tree
+from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, certain_draws, uses_index, without_ddl
-from nodes.sql.inline.planner import IndexedColumns, InlinePlanner
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import BLOCK, CALL, RESTORE, GatherPlan, IndexedTable, InsertPlan, Plan, SearchPlan
@@ -132,7 +132,7 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
         plan.changed = []
     elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, loaded):
         with suppress(Untranslatable):
-            _plan_inline(database, plan, plan.gathered, table, query)
+            _bind_in_advance(database, plan, plan.gathered, table, query)
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
     return plan
@@ -449,27 +449,30 @@ def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: lis
         gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
 
 
-def _plan_inline(
+def _bind_in_advance(
     database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
 ) -> None:
-    """Sets `gathered.inline`, or else may raise Untranslatable. `table` is the first one of the query."""
-    planner, entries = InlinePlanner(query, gathered, database.entry_of, database), database.entries
+    """Sets `gathered.bound_plan`, or else may raise Untranslatable. `table` is the first one of the query."""
+    planner, entries = BoundPlanner(query, gathered, database.entry_of, database), database.entries
     refuse_other_sessions([each.table for each in gathered.tables], database.context)
     if any(each.table.detail == MaterializedViewDef(False) for each in gathered.tables):
         return
     if plan.kind == "select":
-        gathered.inline = planner.plan_select()
-    if plan.kind not in ("insert", "update") or table is None or table.kind != TABLE or plan.pushdown is not None:
+        gathered.bound_plan = planner.plan_select()
+    if plan.kind not in ("insert", "update", "delete") or table is None or table.kind != TABLE or entries.staged(table):
         return
-    if is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table) or entries.staged(table):
+    if plan.kind != "delete" and (is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table)):
         return
     indexed = IndexedColumns(set(table.primary_key), set())
     for number, is_opaque in database.connection.rows(_INDEXED.format(query["rtable"][0]["relid"])):
         (indexed.opaque if is_opaque == "t" else indexed.sized).add(table.visible[int(number) - 1])
-    if plan.kind == "update":
-        gathered.inline = planner.plan_update(indexed)
+    if plan.kind == "update" and plan.pushdown is None:
+        with suppress(Untranslatable):
+            gathered.bound_plan = planner.plan_update(indexed)
+    if plan.kind != "insert":
+        gathered.bound_plan = gathered.bound_plan or planner.plan_change(indexed, plan.kind == "delete")
     elif all(each.kind != DOMAIN for each in entries.dependencies(table)):  # a domain also validates an omitted column
-        gathered.inline = planner.plan_insert(table, indexed)
+        gathered.bound_plan = planner.plan_insert(table, indexed)
 
 
 def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[tuple[str, ...], bool]:

@@ -507,7 +507,7 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         for at, index in enumerate(table_pass.indexes):
             added = [entry for each in entries if (entry := each[at]) is not None]
             # A writer may have added the entry already.
-            changed.append(TableDelta(index, [] if table_pass.copies else added, added))
+            changed.append(TableDelta(index, [] if table_pass.copies or table_pass.is_private else added, added))
         checks = [check for template in table_pass.checks for check in changes.new_children(template, new_rows)]
         dependent_reads = [
             changes.with_same_keys(context, table_pass.target, each) for each in changed if _is_compared(each.table)

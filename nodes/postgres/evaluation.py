@@ -563,9 +563,8 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
                 for side in ((removed, old), (added, new))
             )
             same -= {each[0] for each in new_values - old_values}  # code may write a row several times
-        found[index.id] = TableDelta(
-            index, *([list(each) for each in group if each not in same] for group in (deleted, inserted))
-        )
+        gone, fresh = ([list(each) for each in group if each not in same] for group in (deleted, inserted))
+        found[index.id] = TableDelta(index, gone, fresh)
     return found
 
 

@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
+import msgspec
+
 from nodes.postgres.connection import PostgresConnection, Result, quote_literal
 from nodes.postgres.database import EmbeddedDatabase
 from nodes.sql.catalog import Catalog, closure
@@ -340,6 +342,9 @@ def is_same(copy: TableDef, found: list[FetchedRow], stored: Sequence[Row]) -> b
         return False
     positions, visible = list(zip(copy.origin.columns, copy.columns, strict=True)), copy.visible
     expected = [[column.missing_value if at < 0 else row[at] for at, column in positions] for row in stored]
+    in_order = [[row[at] for at in visible] for row in expected], [[new.row[at] for at in visible] for new in found]
+    if msgspec.msgpack.encode(in_order[0]) == msgspec.msgpack.encode(in_order[1]):  # unlike ==, this tells 0 from -0
+        return True
     return sorted(_content(row, visible) for row in expected) == sorted(_content(each.row, visible) for each in found)
 
 

@@ -8,12 +8,15 @@ A literal becomes a parameter only if all of this holds. Otherwise it stays in t
 2. Nothing matches its expression against another one, as GROUP BY, ON CONFLICT and the definition of an index do.
 3. PostgreSQL gives the text with parameters the same typed tree, except for these values.
 4. The new plan finds its rows in the same way as the statement's own plan.
+
+An IN list first becomes one array, if that changes nothing else in the typed tree. Then its length does not matter.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -28,12 +31,13 @@ from nodes.sql.gather.planner import INSERT, UPDATE
 from nodes.sql.literals import INET, INTERVAL, STRING, SplitText, has_plain_form
 from nodes.sql.plan import Plan, Scan, SearchPlan, Template
 from nodes.sql.prepare import PlanKey
-from nodes.sql.pushdown.expressions import Scope, TypedExpr, Untranslatable, shard_sql
+from nodes.sql.pushdown.expressions import CLOCK_POSITIONS, LISTED_TYPES, Scope, TypedExpr, Untranslatable, shard_sql
 from nodes.sql.pushdown.operators import COMPARISONS
 from nodes.sql.pushdown.planner import RELATION
 from nodes.sql.schema import DOUBLE, NUMERIC, TABLE
 from nodes.sql.tree import Node
 from nodes.sql.values.types import NATIVE, NATIVE_ARRAYS, NORMALIZED_ARRAYS
+from txstore.errors import BadRequest
 from txstore.protocol.requests import DEFAULT_TIMES
 
 _TYPES = NATIVE | {id: f"{type}[]" for id, type in (NATIVE_ARRAYS | NORMALIZED_ARRAYS).items()}
@@ -41,7 +45,6 @@ _TYPES |= {114: "JSON", 3802: "JSONB", 869: INET, 1186: INTERVAL}
 _IMPLICIT_CAST = "2"  # PostgreSQL's CoercionForm
 _MATCHED_FIELDS = ("groupexprs", "arbiterElems", "arbiterWhere")
 _MATCHING_CLAUSES = ("groupClause", "sortClause", "distinctClause", "windowClause")  # they search the result list
-_CLOCKS = ("now", "current_timestamp", "statement_timestamp")
 _POSITIONS = ("location", "stmt_len", "list_start", "list_end")  # so end the names of the fields
 _TYPE_PREFIX = re.compile(r"\b(date|time|timestamp|timestamptz|zone|uuid|numeric|text|jsonb?|inet|interval)\s*\Z", re.I)
 
@@ -59,18 +62,59 @@ def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan |
     """`own` is the statement's own plan. Raises StoreError if PostgreSQL refuses the text with parameters."""
     if own.is_explained or not own.is_reusable or own.catalog >= 0 or not own.entries:
         return None
+    split, query = _read(database, key)
+    if with_arrays := SplitText(key[0]).with_lists_as_arrays():
+        with suppress(BadRequest):
+            listed_key = (with_arrays, *key[1:])
+            listed_split, listed_query = _read(database, listed_key)
+            arrays = _arrays_for_lists(database, query, listed_query)
+            if arrays and (plan := _template_of(database, listed_key, own, listed_split, listed_query, arrays)):
+                return plan
+    return _template_of(database, key, own, split, query, [])
+
+
+def _read(database: EmbeddedDatabase, key: PlanKey) -> tuple[SplitText, Node]:
     sql = with_calls(database.connection, with_type_names(database.entries, text.read(key[0], key[1]))).sql
     database.load(database.referenced(text.identifiers_in(sql)))
-    split, query = SplitText(sql), _typed_tree(database, key, sql)
+    return SplitText(sql), _typed_tree(database, key, sql)
+
+
+def _arrays_for_lists(database: EmbeddedDatabase, original: Node, changed: Node) -> list[Node]:
+    """Returns the constants that have replaced IN lists, or none if the trees differ in more than these."""
+    arrays = []
+
+    def compare_list(one: Node, other: Node) -> bool | None:
+        if one[""] != "SCALARARRAYOPEXPR" or other[""] != one[""] or one["args"][1][""] == other["args"][1][""]:
+            return None
+        operand, array = other["args"]
+        arrays.append(array)
+        return (
+            NATIVE_ARRAYS.get(int(array.get("consttype", 0))) in LISTED_TYPES
+            and all(database.operator(node["opno"]) == "=" and node["useOr"] == "true" for node in (one, other))
+            and one["inputcollid"] == other["inputcollid"]
+            and _is_same_tree(one["args"][0], operand, compare_list)
+        )
+
+    return arrays if _is_same_tree(original, changed, compare_list) else []
+
+
+def _template_of(
+    database: EmbeddedDatabase, key: PlanKey, own: Plan, split: SplitText, query: Node, arrays: list[Node]
+) -> Plan | None:
+    """All the `arrays` must become parameters."""
     if split.literals != SplitText(key[0]).literals or any(node.get("groupingSets") for node in tree.walk(query)):
         return None
-    finder = _CandidateFinder(database, split, own)
+    finder = _CandidateFinder(database, split, own, arrays)
     values = list(finder.within(query))
+    if not {id(value.node) for value in values}.issuperset(map(id, arrays)):
+        return None
     bounds = list(finder.among([query["limitCount"], query["limitOffset"]]))
     # PostgreSQL may join in another order if it does not know the LIMIT.
     for candidates in [values + bounds, values] if bounds else [values]:
         plan = _with_parameters(database, key, split, query, candidates, len(own.parameters)) if candidates else None
         if plan is not None and plan.denial is None and plan.columns == own.columns and _is_as_good(plan, own):
+            assert plan.template is not None, "it has parameters for literals"
+            plan.template.has_lists = bool(arrays)
             plan.text = own.text
             return plan
     return None
@@ -90,7 +134,8 @@ def _typed_tree(database: EmbeddedDatabase, key: PlanKey, sql: str) -> Node:
 class _CandidateFinder:
     """Finds the literals of a text that may become parameters."""
 
-    def __init__(self, database: EmbeddedDatabase, split: SplitText, plan: Plan) -> None:
+    def __init__(self, database: EmbeddedDatabase, split: SplitText, plan: Plan, arrays: list[Node]) -> None:
+        self._arrays = set(map(id, arrays))  # these stand for IN lists
         self._database, self._split, self._times = database, split, plan.times
         parts = [part for pair in zip(split.pieces, split.literals, strict=True) for part in pair]
         starts = list(accumulate([len(part.encode()) for part in parts]))[::2]
@@ -170,6 +215,8 @@ class _CandidateFinder:
         left, right = node["args"]
         if node[""] == "OPEXPR":
             return [left, right]
+        if id(right) in self._arrays:
+            return [right]
         if right[""] == "ARRAYCOERCEEXPR" and right["elemexpr"][""] == "RELABELTYPE":
             right = right["arg"]
         return right.get("elements") or []
@@ -180,7 +227,7 @@ class _CandidateFinder:
         return bool(inputs) and not any(self._is_in(each, query, indexed) for each in inputs if each[""] == "VAR")
 
     def _is_clock(self, node: Node) -> bool:
-        return node[""] == "FUNCEXPR" and self._database.function(node["funcid"]) in _CLOCKS
+        return node[""] == "FUNCEXPR" and self._database.function(node["funcid"]) in CLOCK_POSITIONS
 
     def _is_in(self, variable: Node, query: Node, indexed: dict[str, str]) -> bool:
         sources, number = query["rtable"] or [], int(variable["varattno"])
@@ -224,7 +271,14 @@ def _with_parameters(
     numbers = {at: number for number, at in enumerate(types, before + 1)}
     sql = split.replaced({at: f"(${numbers[at]}::{type})" for at, type in types.items()})
     expected = {id(each.node): (str(numbers[each.literal]), each.type) for each in candidates}
-    if not _is_same_tree(query, _typed_tree(database, key, sql), expected):
+
+    def compare_parameter(one: Node, other: Node) -> bool | None:
+        if id(one) not in expected:
+            return None
+        is_parameter = other.get("paramkind") == "0"
+        return is_parameter and expected[id(one)] == (other["paramid"], _TYPES.get(int(other["paramtype"])))
+
+    if not _is_same_tree(query, _typed_tree(database, key, sql), compare_parameter):
         return None
     database.literals = list(numbers.values())
     try:
@@ -236,16 +290,15 @@ def _with_parameters(
     return plan if plan.parameters[before:] == list(types.values()) else None
 
 
-def _is_same_tree(original: Node, changed: Node, expected: dict[int, tuple[str, str]]) -> bool:
-    """`expected` has the number and the type of a parameter, by the identity of the node that it replaces."""
+def _is_same_tree(original: Node, changed: Node, compare: Callable[[Node, Node], bool | None]) -> bool:
+    """`compare` judges the nodes that may differ, and returns None for all others."""
     pending: list[tuple[Any, Any]] = [(original, changed)]
     while pending:
         one, other = pending.pop()
         if type(one) is not type(other):
             return False
-        if id(one) in expected:
-            is_parameter = other.get("paramkind") == "0"
-            if not is_parameter or expected[id(one)] != (other["paramid"], _TYPES.get(int(other["paramtype"]))):
+        if type(one) is dict and (is_same := compare(one, other)) is not None:
+            if not is_same:
                 return False
         elif type(one) is dict and one.keys() == other.keys():
             pending += [(one[field], other[field]) for field in one if not field.endswith(_POSITIONS)]

@@ -19,10 +19,10 @@ from nodes.sql.literals import has_plain_form
 from nodes.sql.plan import (
     EXPLAIN_COLUMNS,
     MAX_INSERTED_ROWS,
+    BoundInsert,
     BoundStatement,
     GatherPlan,
     GatherStatement,
-    InlineInsert,
     InsertPlan,
     KeyRoute,
     MergePlan,
@@ -62,7 +62,7 @@ def snapshot_of(table: TableDef, ts_parameter: int) -> str:
 
 
 class ParameterEncoder:
-    """Checks a statement's parameters, and appends the transaction's time as one more."""
+    """Checks a statement's parameters, and appends the times of the statement and of its transaction."""
 
     __slots__ = ("encoders", "readers", "names", "has_bytes")
 
@@ -79,7 +79,7 @@ class ParameterEncoder:
             if encode is types.encoder(BYTEA) and type(value) is str:
                 raise BadRequest("a parameter of type bytea takes bytes, not a text", sqlstate="22P02")
 
-    def values(self, params: Params, now: int, as_text: bool) -> list[Value]:
+    def values(self, params: Params, now: int, statement_us: int, as_text: bool) -> list[Value]:
         """Returns the values in order, in the engine's form. Raises 42P02 for too few and 08P01 for too many."""
         if self.names is not None:
             params = self._named(params)
@@ -92,7 +92,7 @@ class ParameterEncoder:
             raise BadRequest(f"{len(params)} parameters given, {len(self.encoders)} needed", sqlstate=sqlstate)
         encoders = self.readers if as_text else self.encoders
         values = [encoders[at](value) for at, value in enumerate(params)]
-        values.append(now)
+        values += [max(now, statement_us), now]
         return values
 
     def _named(self, params: Params) -> list[Value]:
@@ -173,7 +173,7 @@ class KeyRouter:
         self.point = depth == len(table.primary_key)
         self.every_shard = not set(table.shard_by) <= set(key_columns)
         self.keys = KeyLocator(table, key_columns, depth)
-        self.parts = parts
+        self.parts = [list(dict.fromkeys(part)) for part in parts]
         self.single = [part[0] for part in parts] if all(len(part) == 1 for part in parts) else None
         self.is_narrow = depth > 0 and self.single is not None and not self.every_shard
         self.intention, self.mode = intention, mode
@@ -185,7 +185,7 @@ class KeyRouter:
             values: Sequence[Value] = [pool[i] for i in self.single]
             return {shards.live[0]: [self.intention_lock]} if None in values else self._targets(values, shards)
         found: dict[int, dict[bytes, Lock]] = {}
-        combinations = list(product(*([pool[i] for i in part] for part in self.parts)))
+        combinations = list(product(*[_values_at(pool, part) for part in self.parts]))
         check_copies(chain.from_iterable(combinations))
         for values in combinations:
             if None not in values:
@@ -202,6 +202,12 @@ class KeyRouter:
             return dict.fromkeys(shards.live, locks)
         path, shard = self.keys.locate(values, shards)
         return {shard: self.keys.locks(self.table, path, self.intention, self.mode)}
+
+
+def _values_at(pool: Sequence[Value], positions: list[int]) -> list[Value]:
+    """A whole IN list may have a single position."""
+    first = pool[positions[0]]
+    return first if isinstance(first, list) else [pool[at] for at in positions]
 
 
 class FixedShardRouter:
@@ -273,6 +279,7 @@ class SearchBinder:
             texts.condition,
         )
         fragment.is_narrow = self.route.is_narrow
+        fragment.keeps_rows = point and self._plan.kind == "update"
         return fragment
 
 
@@ -337,7 +344,8 @@ class InsertBinder:
         if len(rows) + returning.values > MAX_PARAMETERS:
             raise TooLarge(f"an INSERT of more than {MAX_PARAMETERS} values on one shard: split it")
         sql = self._head + placeholders(width, len(rows) // width, returning.values) + returning.current
-        return Fragment(statement, sql, values[: returning.values] + rows, self._tables, locks, writes=True, point=True)
+        params = values[: returning.values] + rows
+        return Fragment(statement, sql, params, self._tables, locks, writes=True, point=True, keeps_rows=True)
 
 
 def insert_head(table: TableDef) -> str:
@@ -352,15 +360,16 @@ def placeholders(width: int, rows: int, before: int) -> str:
 
 
 def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
-    """The arrays of an inline INSERT say how many rows it has, and so how many values it draws from each sequence."""
-    inline = plan.inline
-    if not isinstance(inline, InlineInsert) or not inline.arrays:
-        return plan
-    counts = {len(values[at]) if isinstance(values[at], list) else 0 for at in inline.arrays}
-    count = counts.pop()
-    if counts or not 0 < count <= MAX_INSERTED_ROWS or any(list in map(type, values[at]) for at in inline.arrays):
-        return replace(plan, inline=None)
-    return replace(plan, inline=replace(inline, count=count), sequences=[(each, count) for each, _ in plan.sequences])
+    """An INSERT that knows its number of rows needs no run that only counts the values of its sequences."""
+    bound_plan = plan.bound_plan
+    if isinstance(bound_plan, BoundInsert) and bound_plan.arrays:
+        counts = {len(values[at]) if isinstance(values[at], list) else 0 for at in bound_plan.arrays}
+        count = counts.pop()
+        if counts or not count or any(list in map(type, values[at]) for at in bound_plan.arrays):
+            return replace(plan, bound_plan=None)
+        sequences = [(sequence, count) for sequence, _ in plan.sequences]
+        return replace(plan, bound_plan=bound_plan if count <= MAX_INSERTED_ROWS else None, sequences=sequences)
+    return plan
 
 
 def _is_checked_first(plan: Plan) -> bool:
@@ -404,10 +413,11 @@ class Binder:
         expect_rows: int = -1,
         now: int = 0,
         as_text: bool = False,
+        statement_us: int = 0,
     ) -> BoundStatement:
-        """`now` is the transaction's time in microseconds since 1970. Raises
-        BadRequest for missing or invalid parameters."""
-        plan, values = self.plan, self.arguments.values(params, now, as_text)
+        """`now` is the transaction's time in microseconds since 1970, and `statement_us` the statement's.
+        Raises BadRequest for missing or invalid parameters."""
+        plan, values = self.plan, self.arguments.values(params, now, statement_us, as_text)
         if self.pushdown is not None:
             bound = self.pushdown.bind(statement, values, shards, expect_rows)
         else:

@@ -39,6 +39,9 @@ _FORMS = {
     schema.TIMESTAMPTZ: re.compile(f"{_DATE}(?:[T ]{_TIME}(?:Z|[+-](?:0[0-9]|1[0-4])(?::[0-5][0-9])?)?)?"),
 }
 _REFUSED_IN_JSONB = re.compile(r"\\u0000|[eE][-+]?[0-9]{4,}+\s*+(?:[,\]}]|\Z)")
+_LIST_START = re.compile(r"(?<!NOT) IN ?\( ?\Z", re.I)
+_LIST_SEPARATOR = re.compile("(::uuid)?, {0,2}")
+_INTEGER_KINDS = frozenset([sign + type for sign in ("", "-") for type in (schema.INT, schema.BIGINT)])
 
 
 class SplitText:
@@ -66,6 +69,39 @@ class SplitText:
         if self.kinds[at] != STRING:
             return literal
         return (literal[1:-1] if literal[0] == "'" else literal[2:-1].replace("\\\\", "\\")).replace("''", "'")
+
+    def with_lists_as_arrays(self) -> str:
+        """Returns the text with `= ANY('{1,2}')` for each `IN (1, 2)`, so that lists of all lengths share a template.
+        Returns "" if it has no such list. Only PostgreSQL's trees show whether both texts mean the same."""
+        pieces = list(self.pieces)
+        literals = list(self.literals)
+        has_lists = False
+        for first in range(len(pieces) - 2):
+            separator = _LIST_SEPARATOR.fullmatch(pieces[first + 1])
+            start = _LIST_START.search(pieces[first], max(0, len(pieces[first]) - 6)) if separator else None
+            if separator is None or start is None:
+                continue
+            cast = separator[1] or ""
+            end = first + 1
+            while end < len(pieces) - 1 and pieces[end].rstrip(" ") == f"{cast},":
+                end += 1
+            if pieces[end].startswith(f"{cast})") and (array := self._array(range(first, end), cast)):
+                has_lists = True
+                blanks = [""] * (end - first - 1)
+                pieces[first:end] = [f"{pieces[first][: start.start()]} = ANY(", *blanks]
+                literals[first:end] = [array, *blanks]
+                pieces[end] = pieces[end].removeprefix(cast)
+        return "".join([piece + literals[at] for at, piece in enumerate(pieces)]) if has_lists else ""
+
+    def _array(self, elements: range, cast: str) -> str:
+        """Returns "" unless the literals are all integers or all strings."""
+        kinds = {self.kinds[at] for at in elements}
+        values = [self.value(at) for at in elements]
+        if kinds <= _INTEGER_KINDS and not cast:
+            return "'{" + ",".join(values) + "}'::bigint[]"
+        if kinds == {STRING}:
+            return "'" + arrays.to_text(values, str).replace("'", "''") + "'" + (cast and f"{cast}[]")
+        return ""
 
 
 def _kind(literal: str) -> str:

@@ -4,7 +4,7 @@ PostgreSQL analyses a text once (nodes/postgres/analysis.py). A plan then says h
 themselves (`pushdown`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may spare the
 shards a scan.
 
-A plan refers to values by their position in its *pool*: the parameters, the transaction's time, and its constants.
+A plan refers to values by their position in its *pool*: the parameters, the CLOCKS, and its constants.
 """
 
 from __future__ import annotations
@@ -21,12 +21,15 @@ from txstore.protocol.requests import (
     DEFAULT_TIMES,
     NO_SEED,
     Column,
+    CopyPart,
     Description,
     PageRequest,
     RandomSeed,
     StatementContext,
     TimeSettings,
 )
+
+CLOCKS = 2  # the time of the statement, and then that of its transaction
 
 # -- pushdown
 
@@ -182,23 +185,28 @@ class ForeignKeyRef(msgspec.Struct, array_like=True):
         return self.key.detail
 
 
-MAX_INSERTED_ROWS = 50  # by an inline plan
+MAX_INSERTED_ROWS = 50  # by a bound plan
+MAX_COUNTED_ROWS = 50_000
 
 
-class InlineSelect(msgspec.Struct, array_like=True, tag="select", dict=True):
-    """The `query` runs over the rows that the plan's operators find (nodes/sql/inline/operators.py)."""
+class BoundPlan(msgspec.Struct, array_like=True, dict=True):
+    """What the event loop needs to run a gathered statement. A node attaches its operators (nodes/sql/bound/)."""
+
+
+class BoundSelect(BoundPlan, tag="select"):
+    """The `query` runs over the rows that the plan's operators find (nodes/sql/bound/searches.py)."""
 
     query: ShardSql
-    folded: ShardSql  # see `InlineUpdate`
+    folded: ShardSql  # see `BoundUpdate`
 
 
-class InlineInsert(msgspec.Struct, array_like=True, tag="insert"):
+class BoundInsert(BoundPlan, tag="insert"):
     """The `query` returns each of the `count` new rows that is valid, followed by its RETURNING. After the
-    transaction's time, it takes a value from each of the `draws`, which are positions in `GatherPlan.sequences`. An
+    CLOCKS, it takes a value from each of the `draws`, which are positions in `GatherPlan.sequences`. An
     index limits the length of the `sized` columns.
 
     `arrays` are the positions of the parameters that the INSERT unnests. If there are any, the query makes one row from
-    an element of each, and binding sets the `count`."""
+    an element of each."""
 
     query: ShardSql
     count: int
@@ -207,7 +215,7 @@ class InlineInsert(msgspec.Struct, array_like=True, tag="insert"):
     arrays: list[int] = []
 
 
-class InlineUpdate(msgspec.Struct, array_like=True, tag="update"):
+class BoundUpdate(BoundPlan, tag="update"):
     """Holds the pieces of SQL with which a shard updates one row, and tells what that means for other rows."""
 
     route: KeyRoute
@@ -219,8 +227,19 @@ class InlineUpdate(msgspec.Struct, array_like=True, tag="update"):
     opaque_changes: ShardSql  # the condition that a change needs PostgreSQL
     indexed_changes: ShardSql  # the condition that a change affects any index or foreign key
     indexes: list[int]  # the positions of the table's plain indexes
-    sized: list[int]  # see `InlineInsert`
+    sized: list[int]  # see `BoundInsert`
     tries_one_round: bool  # `indexed_changes` is probably false
+
+
+class BoundChange(BoundPlan, tag="change"):
+    """An UPDATE or a DELETE that searches its rows first. `search` returns each of them, followed by its new version
+    unless it `is_delete`. `returning` runs over the new versions, or the deleted rows. See also `BoundUpdate`."""
+
+    search: BoundSelect
+    is_delete: bool
+    returning: BoundSelect | None
+    indexes: list[int]
+    sized: list[int]
 
 
 class GatherPlan(msgspec.Struct, array_like=True):
@@ -232,7 +251,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     rows of the scan `paged_scan`, unless that is -1. If it `may_replace_rows`, a row that looks updated may have been
     deleted and inserted again. If it `reads_catalogs`, it uses no table of a user, and changes nothing.
     `projections` has the positions of the columns that it uses, for the tables of which it needs only these. With
-    an `inline` plan, the event loop tries to evaluate it first.
+    a `bound_plan`, the event loop tries to evaluate it first.
     """
 
     sql: str
@@ -252,11 +271,19 @@ class GatherPlan(msgspec.Struct, array_like=True):
     reads_catalogs: bool = False
     times: TimeSettings = DEFAULT_TIMES
     projections: dict[int, tuple[int, ...]] = {}
-    inline: InlineSelect | InlineInsert | InlineUpdate | None = None
+    bound_plan: BoundSelect | BoundInsert | BoundUpdate | BoundChange | None = None
     context: StatementContext = DEFAULT_CONTEXT
     has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
     notifies: bool = False
     runs_code: bool = False  # its runs fill in the rest (nodes/postgres/code.py)
+    draws_per_row: list[int] = []  # from each of the `sequences`, if it inserts all rows of one function
+
+    def sequences_for(self, row_count: int) -> list[tuple[TableDef, int]]:
+        """Returns `sequences` for a function with this many rows. That saves the run which would count the values. A
+        small INSERT keeps that run, so that an error uses up as few values as in PostgreSQL."""
+        if not self.draws_per_row or not MAX_INSERTED_ROWS < row_count <= MAX_COUNTED_ROWS:
+            return self.sequences
+        return [(sequence, self.draws_per_row[at] * row_count) for at, (sequence, _) in enumerate(self.sequences)]
 
     @property
     def skip_locked_scans(self) -> list[Scan]:
@@ -291,6 +318,7 @@ class Template(msgspec.Struct, array_like=True):
 
     literals: list[int]
     casts: ShardSql
+    has_lists: bool = False  # it is that of the text `with_lists_as_arrays`
 
 
 class Plan(msgspec.Struct, array_like=True):
@@ -348,7 +376,7 @@ class MergePlan(msgspec.Struct, array_like=True):
 
 
 class GatherStatement(msgspec.Struct, array_like=True):
-    """Holds a gathered statement with the `values` of its parameters, followed by the transaction's time. `entries` are
+    """Holds a gathered statement with the `values` of its parameters, followed by the CLOCKS. `entries` are
     as in `Plan`. With a `page`, only that part of its result is wanted. The other fields are as in `Statement`."""
 
     plan: GatherPlan
@@ -364,6 +392,7 @@ class GatherStatement(msgspec.Struct, array_like=True):
     drawn: list[SequenceState] = []  # the states before the values that it has already taken from its sequences
     unused: dict[int, tuple[int, bool, int]] | None = None  # the `blocks` of a run that needed an advisory lock
     grants: list[tuple[str, int, int]] = []  # see `Fragment`
+    copy_part: CopyPart | None = None
 
 
 class BoundStatement(msgspec.Struct, array_like=True):

@@ -114,11 +114,21 @@ class PlanCache:
     def get_template(self, statement: Statement, catalog: CatalogLookup) -> tuple[Statement, Binder] | None:
         """Also returns the statement with its literals as further parameters. May raise BudgetExceeded."""
         split = _split(statement)
-        shape = None if split is None else self._shapes.get(split.shape())
-        if split is None or shape is None:
+        if split is None:
+            return None
+        found = self._template_for(statement, split, catalog, has_lists=False)
+        if found is None and (with_arrays := split.with_lists_as_arrays()):
+            return self._template_for(statement, SplitText(with_arrays), catalog, has_lists=True)
+        return found
+
+    def _template_for(
+        self, statement: Statement, split: SplitText, catalog: CatalogLookup, has_lists: bool
+    ) -> tuple[Statement, Binder] | None:
+        shape = self._shapes.get(split.shape())
+        if shape is None:
             return None
         binder = self.get(_template_key(statement, split, shape.literals), catalog)
-        if binder is None or binder.plan.template is None:
+        if binder is None or binder.plan.template is None or binder.plan.template.has_lists != has_lists:
             return None
         values = [split.value(at) for at in binder.plan.template.literals]
         if not binder.takes_literals(values):
@@ -143,6 +153,9 @@ class PlanCache:
     def put_template(self, statement: Statement, binder: Binder, size: int) -> None:
         assert binder.plan.template is not None, "the plan is a template"
         split, literals = SplitText(statement.sql), sum([1 << at for at in binder.plan.template.literals])
+        if binder.plan.template.has_lists:
+            self._shape_of(split).misses = 0  # its hits count for the other shape
+            split = SplitText(split.with_lists_as_arrays())
         self._shape_of(split).literals = literals
         self._store(_template_key(statement, split, literals), binder, size)
 
@@ -215,7 +228,9 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
     if binder.arguments.has_bytes and not statement.from_json and not statement.as_text:
         binder.arguments.refuse_base64(statement.params)
     now_us = statement.now_us or now_us
-    bound = binder.bind(number, statement.params, shards, statement.expect_rows, now_us, statement.as_text)
+    bound = binder.bind(
+        number, statement.params, shards, statement.expect_rows, now_us, statement.as_text, statement.statement_us
+    )
     if bound.gathered is not None:
         bound.gathered.statement_us, bound.gathered.session = statement.statement_us, statement.session
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
@@ -223,6 +238,9 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
         if statement.writes and bound.gathered.plan.runs_code and not bound.is_explained:
             bound.reads_only = False
         bound.gathered.unused = statement.drawn
+        if (part := statement.copy_part) is not None:
+            bound.gathered.copy_part = part
+            bound.gathered.plan = replace(bound.gathered.plan, sequences=bound.gathered.plan.sequences_for(part.rows))
         if bound.gathered.plan.notifies and not statement.session and not bound.is_explained:
             bound.reads_only = False  # the gateway writes the notifications
         bound.gathered.may_spool = statement.may_spool or statement.page is not None

@@ -10,6 +10,7 @@ NOT NULL, and `shard_by` is a subset of them.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -491,10 +492,17 @@ class Fragment(msgspec.Struct, array_like=True):
     unchanged_since: int = 0  # it fails if a commit after this snapshot has changed a row that it locks
     # The name, id and version (0: absent) of each entry that gives the role its privileges. These are not locked.
     grants: list[tuple[str, int, int]] = []
+    batch: list[list[Any]] = []  # a write by key runs once with each of these, in place of `params`
+    is_ready: bool = False  # the `batch` has the new rows as they are stored, and the `locks` have X on their keys
+    keeps_rows: bool = False  # it deletes no row, and changes no key
 
     @property
     def is_insert(self) -> bool:
         return self.writes and self.point and self.condition[0] == self.condition[1]
+
+
+def has_only_ready_rows(fragments: Sequence[Fragment]) -> bool:
+    return all(fragment.is_ready or not fragment.writes for fragment in fragments)
 
 
 class Image(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):

@@ -135,6 +135,13 @@ class Isolation(Enum):
     SERIALIZABLE = "serializable"
 
 
+class CopyPart(msgspec.Struct, array_like=True, frozen=True):
+    """Marks an INSERT that adds `rows` rows of a COPY. Constraints over other rows are checked after the last one."""
+
+    rows: int
+    is_last: bool
+
+
 class Statement(msgspec.Struct, array_like=True):
     """`params` is a list for `$1` and `?`, or a dict for `:name`. `expect_rows` is -1 if any count is fine.
 
@@ -180,6 +187,7 @@ class Statement(msgspec.Struct, array_like=True):
     writes: bool = False  # a SELECT with functions of users counts as a write
     fires_triggers: bool = False  # in place of its text, the deferred triggers run with its `session`
     random_seed: RandomSeed = NO_SEED  # a statement that runs again draws the same values
+    copy_part: CopyPart | None = None
 
 
 class Request(msgspec.Struct, array_like=True):

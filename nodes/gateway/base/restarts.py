@@ -30,6 +30,7 @@ class Reason(Enum):
     NEEDS_STEPS = auto()  # one round was not enough: run it in steps
     LOST_CONFLICT = auto()  # its attempt was aborted: make another with the same priority
     GAVE_WAY = auto()  # it was part of a deadlock: release its locks, and wait for the other
+    BUFFERED_ENTRIES = auto()  # it needs index entries that the gateway still has: write them first
     SEARCH_ABANDONED = auto()  # release its locks, and search in the next way (isolation.py)
     ROW_CHANGED = auto()  # a row is newer than its snapshot: keep its locks, and take a new snapshot
     SNAPSHOT_TOO_OLD = auto()  # a stale read does not fit its plan: take a fresh snapshot

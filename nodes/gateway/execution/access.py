@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from nodes.core.txn.gateway.session import DONE, OPEN, TxnSession
 from nodes.core.txn.messages import AWAIT, RELEASE, RESTART, WOULD_WAIT, StepResponse, concurrent_update
-from nodes.gateway.base.errors import StalePlan
+from nodes.gateway.base.errors import StalePlan, table_changed
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.private_catalog import PrivateCatalog
 from nodes.gateway.base.restarts import Reason, Restart, with_restarts
@@ -19,15 +19,19 @@ from nodes.gateway.base.tasks import Future
 from nodes.gateway.dispatch.as_of import AsOf
 from nodes.gateway.dispatch.follower_reads import StalenessBound
 from nodes.gateway.dispatch.reads import LATEST, SNAPSHOT, ReadRouter
+from nodes.gateway.execution.own_rows import OwnRows
 from nodes.gateway.execution.statements import Rows, decoded
 from nodes.recorders.trace import AttemptRecord
+from nodes.sql.gather import changes
+from nodes.sql.gather.changes import TableDelta, TableWriter
 from nodes.sql.gather.constraints import ConstraintCheck, is_deferred, merge_check
-from nodes.sql.gather.reads import FragmentsByShard
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, together
+from nodes.sql.gather.rows import Row
 from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
 from nodes.sql.schema import DEFERRED, SKIP_LOCKED, Fragment, Lock, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import Effect
-from txstore.protocol.requests import StatementContext
+from txstore.protocol.requests import CopyPart, StatementContext
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # No table has the id 0. A shard refuses this step, and does so only after a read index
@@ -40,6 +44,8 @@ T = TypeVar("T")
 MAX_EVENT_BYTES, FIRED_BYTES = 64 << 20, 256 << 10
 MAX_ROUNDS_AT_ONCE = 8  # later rounds of a snapshot are messages, so that the driver can interrupt a long chain
 MAX_REFRESHED_RANGES = 1_000  # the event loop of a shard compares this many
+MAX_BUFFERED_ENTRIES = 100  # a transaction that has this many buffers no more
+MAX_COLOCATED_ROWS = 20  # the rows of a larger transaction should spread over all shards
 
 
 class DeferredEvents(NamedTuple):
@@ -62,6 +68,7 @@ class _SavedState(NamedTuple):
     catalog: PrivateCatalog | None
     effects: list[Effect]
     triggers: DeferredEvents | None
+    buffered: list[tuple[TableWriter, Row]]
 
 
 async def across_splits(host: GatewayHost, work: Callable[[], Awaitable[T]]) -> T:
@@ -126,10 +133,17 @@ class SnapshotAccess:
 
 
 class LockingAccess:
-    """Runs each round as a step of a transaction, and collects the checks that wait for its commit."""
+    """Runs each round as a step of a transaction, and collects the checks that wait for its commit.
 
-    def __init__(self, session: TxnSession, record: AttemptRecord | None) -> None:
+    No constraint can refuse a new row's entry in an index that is not unique. So such entries may stay `buffered` here,
+    and travel with the prepare. *Invariant*: no round reads or deletes in an index that has buffered entries."""
+
+    def __init__(self, host: GatewayHost, session: TxnSession, record: AttemptRecord | None) -> None:
+        self._host = host
         self.session = session
+        self.own_rows = OwnRows()
+        self.allows_buffering = False  # the running statement does
+        self._has_flushed = False  # it uses its indexes, so buffering would only add rounds
         self.rows_written = 0
         self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
@@ -150,6 +164,7 @@ class LockingAccess:
         self.catalog: PrivateCatalog | None = None  # once it has changed the schema
         self.written: frozenset[tuple[str, int]] = frozenset()  # the shards and ids of tables
         self.triggers: DeferredEvents | None = None
+        self.buffered: list[tuple[TableWriter, Row]] = []
         self.deferred: list[ConstraintCheck] = []
         self.modes: dict[str, bool] = {}  # whether SET CONSTRAINTS has deferred a constraint; "" stands for all
         self._saved: dict[str, _SavedState] = {}
@@ -181,21 +196,27 @@ class LockingAccess:
     async def as_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
         """Runs `work`, and again whenever it must release its locks to break a deadlock. So it must undo its steps when
         it fails, and keep nothing that it has read."""
-        self._is_in_statement = True
         self._awaited_shard = ""
         try:
-            return await with_restarts(partial(self._run_statement, work, deadline), partial(self._give_way, deadline))
+            return await with_restarts(
+                partial(self._run_statement, work, deadline), partial(self._prepare_restart, deadline)
+            )
         finally:
             self._is_in_statement = False
 
     async def _run_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
+        self._is_in_statement = True
         self.session.begin_statement()
         self.statement_locks.clear()
         if self._awaited_shard:
             await self._step({self._awaited_shard: [NO_OP]}, deadline, AWAIT)
         return await work()
 
-    async def _give_way(self, deadline: int, reason: Reason, failure: Exception) -> bool:
+    async def _prepare_restart(self, deadline: int, reason: Reason, failure: Exception) -> bool:
+        if reason is Reason.BUFFERED_ENTRIES:
+            await self.flush(deadline)
+            self._awaited_shard = ""
+            return True
         if reason is not Reason.GAVE_WAY:
             return False
         self._awaited_shard = self.session.blocked_at
@@ -205,20 +226,66 @@ class LockingAccess:
     async def release_statement(self, deadline: int) -> None:
         """Releases the locks of the running statement, whose steps must be undone."""
         self.statement_locks.clear()
+        self.own_rows.on_undone()
         if self.session.statement_shards:
             await self._step({shard: [NO_OP] for shard in self.session.statement_shards}, deadline, RELEASE)
 
+    @property
+    def preferred_shards(self) -> Collection[str]:
+        """Returns the shards for new rows that may go anywhere, or none if all are equally good."""
+        return self.session.shards if self.rows_written < MAX_COLOCATED_ROWS else ()
+
+    @property
+    def may_buffer(self) -> bool:
+        return self.allows_buffering and not self._has_flushed and len(self.buffered) < MAX_BUFFERED_ENTRIES
+
+    def refuse_buffered(self, parts: FragmentsByShard) -> None:
+        """Restarts the statement if these fragments need buffered entries."""
+        indexes = {writer.table.id for writer, _ in self.buffered}
+        for fragments in parts.values():
+            for fragment in fragments:
+                if not fragment.is_insert and any(table in indexes for table, _ in fragment.tables):
+                    raise Restart(Reason.BUFFERED_ENTRIES)
+
+    async def flush(self, deadline: int) -> None:
+        """Writes the buffered entries. That is a statement of its own, because no other one may release their locks."""
+        self._has_flushed = True
+        if not self.buffered:
+            return
+        writing = partial(self.as_statement, partial(self._write_buffered, deadline), deadline)
+        try:
+            await across_splits(self._host, writing)
+        except StalePlan:  # the locks of their rows keep the indexes from changing
+            raise table_changed() from None
+
+    async def _write_buffered(self, deadline: int) -> None:
+        await self._step(self._buffered_step(), deadline)
+        self.buffered = []
+
+    def _buffered_step(self) -> FragmentsByShard:
+        """Routes the entries only now, because a shard may have split."""
+        writers = {writer.table.id: writer for writer, _ in self.buffered}
+        deltas = {id: TableDelta(writer.table) for id, writer in writers.items()}
+        for writer, entry in self.buffered:
+            deltas[writer.table.id].added.append(entry)
+        return together(changes.steps(ReadContext(0, self._host.shards), list(deltas.values()), writers))
+
     async def run_and_prepare(self, reads: FragmentsByShard, deadline: int) -> Rows:
-        """Runs a step that waits for no lock, and tentatively prepares all shards. Unless the commit follows,
-        `unprepare` must."""
+        """Runs a step that waits for no lock, writes the buffered entries, and tentatively prepares all shards. Unless
+        the commit follows, `unprepare` must."""
         self.session.begin_statement()
-        return await self._step({shard: [NO_OP] for shard in self.session.shards} | reads, deadline, prepares=True)
+        self.savepoint(_STATEMENT_SAVEPOINT)
+        parts = {shard: [NO_OP] for shard in self.session.shards} | together([reads, self._buffered_step()])
+        return await self._step(parts, deadline, prepares=True)
 
     async def unprepare(self, deadline: int) -> None:
-        """Also releases the locks of that step, so that they cause no deadlock while its next try waits."""
+        """Also undoes that step and releases its locks, so that they cause no deadlock while its next try waits."""
+        self.rollback_to(_STATEMENT_SAVEPOINT)
         await self._step({shard: [NO_OP] for shard in self.session.shards}, deadline, RELEASE)
 
     async def _step(self, parts: FragmentsByShard, deadline: int, restart: int = 0, prepares: bool = False) -> Rows:
+        if self.buffered:
+            self.refuse_buffered(parts)
         response: Future[tuple[Rows, StepResponse | None]] = Future()
         response.cancellers.append(self.session.roll_back)
         if self.session.state != DONE:
@@ -229,7 +296,8 @@ class LockingAccess:
         rows, refusal = await response
         if refusal is None:
             self.session.keep()
-            self._count_written(parts, rows)
+            if not prepares:  # the commit follows, or else that step is undone
+                self._count_written(parts, rows)
             return rows
         if refusal.error == RESTART:
             raise Restart(Reason.GAVE_WAY)
@@ -244,7 +312,14 @@ class LockingAccess:
             for number, result in enumerate(decoded(rows[shard])):
                 if fragments[number].writes:
                     self.rows_written += result.row_count
-                    self.written |= {(shard, table) for table, _ in fragments[number].tables}
+                    self.own_rows.on_written(fragments[number], result.row_count)
+                    tables = {(shard, table) for table, _ in fragments[number].tables}
+                    if not tables <= self.written:
+                        self.written |= tables
+
+    def has_written(self, shard: str, read: Fragment) -> bool:
+        """Returns whether a fragment may meet rows of this transaction on that shard."""
+        return any((shard, table) in self.written for table, _ in read.tables) and self.own_rows.may_meet(read)
 
     def has_written_for(self, query: BoundStatement) -> bool:
         """Returns whether a query may meet the writes of this transaction."""
@@ -252,8 +327,7 @@ class LockingAccess:
         if self.catalog is not None:
             return True
         if gathered is None:
-            read = [(f"s{shard}", table) for shard, each in query.fragments.items() for table, _ in each.tables]
-            return not self.written.isdisjoint(read)
+            return any(self.has_written(f"s{shard}", fragment) for shard, fragment in query.fragments.items())
         tables = [stored.table.id for stored in gathered.plan.tables]
         return any(gathered.plan.runs_code or table in tables for _, table in self.written)
 
@@ -285,13 +359,15 @@ class LockingAccess:
         self.session.savepoint(name)
         self._saved = {each: state for each, state in self._saved.items() if each in self.session.savepoints}
         self._saved[name] = _SavedState(
-            self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers
+            self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers, self.buffered
         )
 
     def rollback_to(self, name: str) -> None:
         """Also restores the checks that have passed since then, because the rows that they found may be gone."""
         self.session.rollback_to(name)
-        self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers = self._saved[name]
+        self.own_rows.on_undone()
+        saved = self._saved[name]
+        self.deferred, self.modes, self.written, self.catalog, self.effects, self.triggers, self.buffered = saved
 
     def note_context(self, context: StatementContext) -> None:
         if context.temp_schema:
@@ -300,8 +376,11 @@ class LockingAccess:
     def set_constraints(self, names: tuple[str, ...], defers: bool) -> list[ConstraintCheck]:
         """Returns the checks that are now due. If one fails, the caller must go back to a savepoint."""
         self.modes = {**self.modes, **dict.fromkeys(names, defers)} if "" not in names else {"": defers}
-        due = [check for check in self.deferred if not self._is_deferred(check)]
-        self.deferred = [check for check in self.deferred if self._is_deferred(check)]
+        return self._take_due()
+
+    def _take_due(self) -> list[ConstraintCheck]:
+        due = [check for check in self.deferred if not self.is_deferred(check)]
+        self.deferred = [check for check in self.deferred if self.is_deferred(check)]
         return due
 
     def move_modes(self, new_name: Callable[[str], str | None]) -> None:
@@ -309,17 +388,21 @@ class LockingAccess:
         moved = [(name and new_name(name), defers) for name, defers in self.modes.items()]
         self.modes = {name: defers for name, defers in moved if name is not None}
 
-    def defer(self, checks: Iterable[ConstraintCheck]) -> list[ConstraintCheck]:
-        """Keeps the checks that wait for the commit, and returns the others."""
+    def defer(self, checks: Iterable[ConstraintCheck], part: CopyPart | None) -> list[ConstraintCheck]:
+        """Keeps the checks that wait for the commit or for the end of a COPY, and returns those that are due."""
         due = []
         for check in checks:
-            if self._is_deferred(check):
+            if part is not None or self.is_deferred(check):
                 self.deferred = merge_check(self.deferred, check)
             else:
                 due.append(check)
-        return due
+        return self._take_due() if part is not None and part.is_last else due
 
-    def _is_deferred(self, check: ConstraintCheck) -> bool:
+    def without_own_parents(self, checks: Sequence[ConstraintCheck]) -> list[ConstraintCheck]:
+        """Call it just before the checks run. A parent that the transaction has written exists, and is locked."""
+        return [rest for check in checks for rest in check.without(self.own_rows.present_in(check.parent.table.id))]
+
+    def is_deferred(self, check: ConstraintCheck) -> bool:
         return is_deferred(self.modes, check.constraint.name, check.timing)
 
     @property
@@ -409,6 +492,7 @@ class TxnSnapshotAccess:
         return self._locking.catalog
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
+        self._locking.refuse_buffered(parts)
         for shard, fragments in parts.items():
             ranges = [(lock.table, lock.key, lock.mode) for each in fragments for lock in each.locks]
             self._searched.setdefault(shard, set()).update(ranges)
@@ -431,9 +515,7 @@ class TxnSnapshotAccess:
 
     def _is_written(self, shard: str, fragment: Fragment) -> bool:
         """No snapshot has the transaction's own schema changes either."""
-        if self._locking.catalog is not None:
-            return True
-        return any((shard, table) in self._locking.written for table, _ in fragment.tables)
+        return self._locking.catalog is not None or self._locking.has_written(shard, fragment)
 
     async def refresh(self, fresh: SnapshotAccess, deadline: int) -> None:
         """Raises `concurrent_update` unless all its reads would have found the same rows in the `fresh` snapshot."""

@@ -40,7 +40,7 @@ from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, Sh
 from nodes.gateway.execution.statements import Rows, parts_of
 from nodes.postgres.replay import Replayed
 from nodes.sql.interruptions import SelectWrites, missing_lock
-from nodes.sql.plan import CALL, RESTORE, BoundStatement, GatherPlan, GatherStatement, MergePlan
+from nodes.sql.plan import CALL, CLOCKS, RESTORE, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large
 from txstore.errors import Conflict, LockLost, NotSupported, StoreError, TooLarge
 from txstore.protocol.effects import Effect
@@ -169,7 +169,7 @@ class Executor:
                 last = due.statement
                 plan = GatherPlan("", [], times=last.plan.times, context=last.plan.context, runs_code=True)
                 gathered = GatherStatement(
-                    plan, last.values[-1:], [], session=last.session, statement_us=last.statement_us
+                    plan, last.values[-CLOCKS:], [], session=last.session, statement_us=last.statement_us
                 )
                 if (running := self._running) is not None and running.session:
                     gathered.session, plan.times = running.session, running.times
@@ -343,6 +343,8 @@ class Executor:
 
     async def _query(self, locking: LockingAccess, bounds: list[BoundStatement]) -> Results:
         """A query that can meet no write of its transaction is an ordinary read, and may use the cached tables."""
+        if all(bound.is_direct and all(map(locking.own_rows.cover, bound.fragments.values())) for bound in bounds):
+            return await self._direct(bounds)  # its own rows are the same in every snapshot, and need no new lock
         snapshot = SnapshotSearch(self._gateway.reads, locking, self._user, self._deadline).begin()
         access: ShardAccess = snapshot
         if any(map(locking.has_written_for, bounds)):
@@ -364,7 +366,9 @@ class Executor:
         reads = ShardReads(self._gateway.statements, preparing, self._user, self._deadline)
         only_checks = not conditions and not has_last_writes(self._gateway, access)
         with suppress(StalePlan, StoreError):
-            if only_checks and await reads.pass_in_one_round(access.deferred):
+            if only_checks and await reads.pass_in_one_round(access.without_own_parents(access.deferred)):
+                if access.buffered and not preparing.has_run:
+                    await preparing.run({}, self._deadline)
                 return
         if preparing.has_run:
             await access.unprepare(self._deadline)
@@ -375,6 +379,7 @@ class Executor:
         access = self._access
         assert isinstance(access, LockingAccess), "only writes are checked"
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
+        await access.flush(self._deadline)
         if access.events:
             fired = await self._fire_at_commit(access)
             access.notices, access.fired_effects = fired.notices, fired.effects

@@ -6,7 +6,7 @@
 
 Every read belongs to the transaction. So the statement is serializable without lock rules of its own.
 
-The event loop evaluates common statements itself (inline.py), and leaves them to PostgreSQL if that fails.
+The event loop evaluates common statements itself (bound_plans.py), and leaves them to PostgreSQL if that fails.
 
 A statement is tried in memory first. If it overflows, it starts over on the node's cached tables (table_cache.py), or
 else through temporary files (`SpillingExecutor`).
@@ -32,8 +32,8 @@ from nodes.gateway.base.cursors import seal, unseal
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.restarts import Reason, Restart
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
+from nodes.gateway.execution.bound_plans import run_bound_plan
 from nodes.gateway.execution.effects import earlier_effects, record_effects
-from nodes.gateway.execution.inline import InlineExecutor
 from nodes.gateway.execution.sequences import SequenceRanges
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import (
@@ -56,7 +56,7 @@ from nodes.sql.gather.reads import LIMIT_GROWTH, ReadContext, ReadPlan
 from nodes.sql.gather.rows import PackedRows
 from nodes.sql.gather.steps import ComputeValues, PlanRead, RereadRows, SameRows
 from nodes.sql.interruptions import missing_lock
-from nodes.sql.plan import BoundStatement, GatherStatement, IndexedTable, Scan, TopN
+from nodes.sql.plan import CLOCKS, BoundStatement, GatherStatement, IndexedTable, Scan, TopN
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import EFFECTS, Effect, compacted
@@ -99,7 +99,6 @@ class GatherExecutor:
         self._plan = gathered.plan
         max_rows = gateway.host.constants.spill_rows if gathered.page is None else 0
         self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
-        self._on_loop = InlineExecutor(gateway, self._context, bound, gathered)
         self._ranges: SequenceRanges | None = None
         self._spools: list[str] = []  # the directories that may hold results
         self._checks: list[ConstraintCheck] = []
@@ -140,7 +139,7 @@ class GatherExecutor:
             raise failure or StoreError.of(found.error)
         access = self._reads.access
         if isinstance(access, LockingAccess):
-            await self._reads.check(access.defer(self._checks))
+            await self._reads.check(access.defer(self._checks, self._gathered.copy_part))
         self._bound.row_count = found.row_count
         if 0 <= self._bound.expect_rows != found.row_count and not self._bound.is_explained:
             raise ExpectationFailed.of_rows(self._bound.expect_rows, found.row_count)
@@ -169,11 +168,10 @@ class GatherExecutor:
     async def _in_memory(self) -> GatherResult | None:
         """Returns None after an overflow, which leaves no writes behind."""
         access = self._reads.access
-        if (selected := await self._on_loop.select(self._reads)) is not None:
-            return selected
-        if (written := await self._on_loop.write(self._reads)) is not None:
-            self._checks += written.checks
-            return written
+        result = await run_bound_plan(self._gateway, self._reads, self._context, self._bound, self._gathered)
+        if result is not None:
+            self._checks += result.checks
+            return result
         try:
             if self._plan.paged_scan < 0 or self._bound.is_explained or not isinstance(access, LockingAccess):
                 return await self._run_unpaged()
@@ -676,9 +674,8 @@ class PageExecutor(GatherExecutor):
         if page.after:
             cursor = read_cursor(unseal(self._gateway.host.signing_secret, page.after), self._table, stream.order)
             self._last, self._rows = cursor.last, min(self._rows, 2 * cursor.rows)
-            self._gathered = msgspec.structs.replace(
-                self._gathered, values=[*self._gathered.values[:-1], cursor.now_us]
-            )
+            clocks = [max(cursor.now_us, self._gathered.statement_us), cursor.now_us]
+            self._gathered = msgspec.structs.replace(self._gathered, values=self._gathered.values[:-CLOCKS] + clocks)
         while True:
             try:
                 return await self._page(spills)

@@ -18,7 +18,7 @@ from typing import TypeVar
 from nodes.gateway.base.restarts import Reason, Restart, with_restarts
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import LockingAccess, SnapshotAccess, TxnSnapshotAccess
-from nodes.sql.plan import BoundStatement, InlineInsert, InlineUpdate
+from nodes.sql.plan import BoundInsert, BoundStatement, BoundUpdate
 from nodes.sql.schema import SKIP_LOCKED, Fragment
 from txstore.errors import BadRequest, ConstraintViolation, StoreError
 from txstore.protocol.requests import Isolation
@@ -52,7 +52,9 @@ def _only_adds_rows(bound: BoundStatement) -> bool:
     if bound.kind != "insert" or bound.is_explained:
         return False
     gathered = bound.gathered
-    return gathered is None or (isinstance(gathered.plan.inline, InlineInsert) and not gathered.plan.resolves_conflicts)
+    return gathered is None or (
+        isinstance(gathered.plan.bound_plan, BoundInsert) and not gathered.plan.resolves_conflicts
+    )
 
 
 def is_plain_query(bound: BoundStatement) -> bool:
@@ -64,7 +66,7 @@ def is_plain_query(bound: BoundStatement) -> bool:
 def searches_by_key(bound: BoundStatement) -> bool:
     """Returns whether it searches, but locks no range."""
     if bound.gathered is not None:
-        return isinstance(bound.gathered.plan.inline, InlineUpdate)
+        return isinstance(bound.gathered.plan.bound_plan, BoundUpdate)
     return has_pushed_search(bound) and all(map(_locks_only_rows, bound.fragments.values()))
 
 

@@ -17,7 +17,7 @@ from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.reads import LATEST, MULTI_ROUND, Rows
 from nodes.gateway.execution.access import SnapshotAccess
-from nodes.gateway.execution.inline import MAX_FALLBACKS, RETRY_EVERY, InlineExecutor
+from nodes.gateway.execution.bound_plans import MAX_FALLBACKS, RETRY_EVERY, select_rows
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, parts_of
@@ -27,7 +27,7 @@ from nodes.recorders import activity
 from nodes.sql.binding import Binder
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.literals import SplitText, as_parameter
-from nodes.sql.plan import BoundStatement, GatherStatement, InlineSelect
+from nodes.sql.plan import BoundSelect, BoundStatement, GatherStatement
 from nodes.sql.prepare import key_of, prepare
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values.text_format import writers_for, written_rows
@@ -63,7 +63,9 @@ class KnownRead:
                 return False
         return text.kinds == self._sample.kinds
 
-    def bind(self, gateway: Services, text: SplitText | None, params: list[Any], now_us: int) -> BoundStatement | None:
+    def bind(
+        self, gateway: Services, text: SplitText | None, params: list[Any], now_us: int, statement_us: int
+    ) -> BoundStatement | None:
         LOOP_BUDGET.begin(TIME_BUDGET_MS)
         try:
             if text is not None:
@@ -71,7 +73,7 @@ class KnownRead:
                 if not self._binder.takes_literals(literals):
                     return None
                 params = params + [as_parameter(self._variable_types[at], each) for at, each in enumerate(literals)]
-            bound = self._binder.bind(0, params, gateway.host.shards, -1, now_us, True)
+            bound = self._binder.bind(0, params, gateway.host.shards, -1, now_us, True, statement_us)
         except (StoreError, BudgetExceeded):
             return None
         finally:
@@ -87,23 +89,37 @@ class KnownReads:
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
         self._catalog_version = -1
+        self._has_lists = False  # some template has had IN lists
         self._reads: dict[object, KnownRead] = {}
 
-    def find(self, scope: bytes, user: int, sql: str, params: list[Any], now_us: int) -> ReadRun | None:
+    def find(
+        self, scope: bytes, user: int, sql: str, params: list[Any], now_us: int, statement_us: int
+    ) -> ReadRun | None:
         gateway = self._gateway
         if self._catalog_version != gateway.catalog.version or len(gateway.reads.running) > MAX_RUNNING:
             return None
-        text: SplitText | None = None
-        known = self._reads.get((scope, sql))
+        known, text = self._look_up(scope, sql)
         if known is None:
-            known = self._reads.get((scope, split_literals(sql)[0]))
-            if known is None or not known.fits(text := SplitText(sql)):
-                return None
+            return None
         if known.declined >= MAX_FALLBACKS and known.declined % RETRY_EVERY:
             known.declined += 1
             return None
-        bound = known.bind(gateway, text, params, now_us)
+        bound = known.bind(gateway, text, params, now_us, statement_us)
         return None if bound is None else ReadRun(gateway, user, known, bound)
+
+    def _look_up(self, scope: bytes, sql: str) -> tuple[KnownRead | None, SplitText | None]:
+        """Also returns the text whose literals a template takes."""
+        if (known := self._reads.get((scope, sql))) is not None:
+            return known, None
+        known = self._reads.get((scope, split_literals(sql)[0]))
+        if known is not None and known.fits(text := SplitText(sql)):
+            return known, text
+        if self._has_lists and (with_arrays := SplitText(sql).with_lists_as_arrays()):
+            text = SplitText(with_arrays)
+            known = self._reads.get((scope, text.pieces))
+            if known is not None and known.fits(text):
+                return known, text
+        return None, None
 
     def learn(self, scope: bytes, user: int, sql: str, statement: Statement) -> None:
         """Takes a statement that has just run. `sql` is its text as the client has sent it."""
@@ -111,10 +127,9 @@ class KnownReads:
         if self._catalog_version != catalog.version or len(self._reads) > MAX_KNOWN:
             self._catalog_version = catalog.version
             self._reads.clear()
-        text = SplitText(sql)
-        known = self._reads.get((scope, text.pieces))
-        if (scope, sql) in self._reads or (known is not None and known.fits(text)):
+        if self._look_up(scope, sql)[0] is not None:
             return
+        text = SplitText(sql)
         try:
             with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
                 needs_grants = self._gateway.statements.authorizer.assign_roles([statement], user) == GRANTED
@@ -122,6 +137,9 @@ class KnownReads:
         except (StoreError, BudgetExceeded):
             return
         if binder is not None and text.literals == SplitText(statement.sql).literals:
+            if binder.plan.template is not None and binder.plan.template.has_lists:
+                self._has_lists = True
+                text = SplitText(text.with_lists_as_arrays())
             key = sql if binder.plan.template is None else text.pieces
             self._reads[scope, key] = KnownRead(binder, text, needs_grants)
 
@@ -145,7 +163,7 @@ def _is_short(bound: BoundStatement) -> bool:
     if bound.gathered is None:
         return bound.is_direct and all(may_run_inline([each]) and each.tables for each in bound.fragments.values())
     plan = bound.gathered.plan
-    return isinstance(plan.inline, InlineSelect) and not (plan.runs_code or plan.has_effects or plan.sequences)
+    return isinstance(plan.bound_plan, BoundSelect) and not (plan.runs_code or plan.has_effects or plan.sequences)
 
 
 class ReadRun:
@@ -182,7 +200,7 @@ class ReadRun:
         reads.rely_on_plan(self.bound)
         context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.spill_rows)
         try:
-            selected = await InlineExecutor(gateway, context, self.bound, gathered).select_rows(reads)
+            selected = await select_rows(reads, context, gathered)
             if selected is not None and reads.row_count < gateway.host.constants.table_cache_rows:
                 await reads.validate_plan()
                 gateway.statistics.record_access(reads.accesses())

@@ -55,7 +55,7 @@ async def attempt_in_steps(
             return stale
         return None
 
-    access = LockingAccess(session, record)
+    access = LockingAccess(gateway.host, session, record)
     task = Task(run(), done.resolve)
     done.cancellers.append(lambda: None)
     failure: Refused | StalePlan | None

@@ -225,10 +225,7 @@ class ShardReads:
         return [next(searched if plan.context.at_snapshot else latest) for plan in plans]
 
     async def _read_together(self, plans: Sequence[ReadPlan], at_snapshot: bool) -> list[Fetched]:
-        parts: FragmentsByShard = {}
-        for plan in plans:
-            for shard, fragments in plan.parts.items():
-                parts.setdefault(shard, []).extend(fragments)
+        parts = reads.together([plan.parts for plan in plans])
         begun = self.statements.clock_us()
         try:
             answers = {
@@ -266,6 +263,7 @@ class ShardReads:
         """Raises ConstraintViolation unless all checks hold for the latest rows."""
         if isinstance(self.access, LockingAccess):
             self._rounds = LatestAccess(self.access)
+            checks = self.access.without_own_parents(checks)
         try:
             await self._check(checks)
         finally:

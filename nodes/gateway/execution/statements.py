@@ -30,7 +30,7 @@ from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
-from nodes.sql.inline.evaluation import FALLBACKS
+from nodes.sql.bound.evaluation import FALLBACKS
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.privileges import DENIED_WRITE
@@ -328,7 +328,7 @@ def _merge_inline(bounds: list[BoundStatement], rows: Rows) -> Results | None:
 
 
 def try_inline(size: int, evaluate: Callable[[], T]) -> T | None:
-    """Evaluates a part of an inline plan over `size` bytes. Returns None if it fails or is too much for the loop."""
+    """Evaluates a part of a bound plan over `size` bytes. Returns None if it fails or is too much for the loop."""
     if size > MAX_MERGED_BYTES:
         return None
     try:

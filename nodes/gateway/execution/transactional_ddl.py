@@ -279,7 +279,7 @@ class _TxnSchemaChanger(SchemaChanger):
         """`_advance` has done that."""
 
     async def _backfill(self, backfill: TablePass, access: LockingAccess) -> None:
-        await super()._backfill(replace(backfill, is_online=False), access)
+        await super()._backfill(replace(backfill, is_online=False, is_private=True), access)
 
     async def _run_internal_txn(self, work: TxnBody, priority: bytes = b"") -> None:
         with self._txn.access.atomic():  # a page that is too large is tried again

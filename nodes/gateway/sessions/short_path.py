@@ -107,9 +107,10 @@ class ShortPath:
         block = session.transactions.block
         if block is None and not session.portals.is_empty:  # the end of the transaction may have to drop them
             return None
-        now_us = session.user.tasks.env.clock_ms() * 1000 if block is None else block.now_us
+        statement_us = session.user.tasks.env.clock_ms() * 1000
+        now_us = statement_us if block is None else block.now_us
         session.user.check_memory_limit()
-        read = self._known.find(session.settings.plan_scope, session.user.account.id, sql, params, now_us)
+        read = self._known.find(session.settings.plan_scope, session.user.account.id, sql, params, now_us, statement_us)
         txn = None if block is None else block.txn
         if read is not None and txn is not None and not txn.may_read_beside(read.bound):
             return None

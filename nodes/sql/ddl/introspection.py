@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from nodes.sql import keys, schema, tree
 from nodes.sql.gather import indexes
 from nodes.sql.pushdown.expressions import (
+    CLOCK_POSITIONS,
     NOT_CONSTANT,
     OidResolver,
     Scope,
@@ -235,7 +236,7 @@ def _column(
         before = None if column.before is None else types.parser(type)(column.before)
     default = _translated(Scope(names, None, 0), column.tree) if not column.is_generated else None
     is_constant = default is not None and default.constant is not NOT_CONSTANT
-    is_now = default is not None and default.parameter == 0 and type == schema.TIMESTAMPTZ
+    is_now = default is not None and default.parameter == CLOCK_POSITIONS["now"] and type == schema.TIMESTAMPTZ
     return schema.ColumnDef(
         column.name,
         type,

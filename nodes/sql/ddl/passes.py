@@ -57,6 +57,7 @@ class TablePass(msgspec.Struct, array_like=True):
     names: dict[int, str] | None = None
     sequences: list[TableDef] = []
     is_online: bool = False  # writers continue
+    is_private: bool = False  # no other transaction sees its indexes
     validates: bool = False  # it checks a constraint that was NOT VALID
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import zip_longest
 
 from nodes.sql.binding import KeyLocator, insert_head, placeholders
 from nodes.sql.gather import indexes, reads
@@ -18,9 +17,11 @@ from nodes.sql.gather.reads import FragmentsByShard, ReadContext, ReadPlan, Tupl
 from nodes.sql.gather.rows import Row, key_of
 from nodes.sql.plan import ForeignKeyRef, GatherPlan, IndexedTable
 from nodes.sql.schema import IMMEDIATE, ForeignKeyDef, Fragment, Lock, TableDef
+from nodes.sql.shard_map import ShardMap
+from nodes.sql.time_budget import length_of
 
-FRAGMENT_ROWS, FRAGMENT_VALUES = 100, 2_000
-STEP_ROWS, STEP_BYTES = 1_500, 1 << 20  # on one shard, whose event loop locks each row
+FRAGMENT_ROWS, FRAGMENT_BYTES = 250, 128 << 10
+STEP_ROWS, STEP_BYTES = 1_000, 1 << 20  # on one shard, whose event loop locks and tries each row
 
 
 @dataclass
@@ -30,62 +31,105 @@ class TableDelta:
     table: TableDef
     removed: list[Row] = field(default_factory=list)
     added: list[Row] = field(default_factory=list)
+    may_exist: bool = False  # the statement resolves conflicts, so it must not wait for those who only keep a key
 
 
 Deltas = dict[int, TableDelta]  # by the id of the table or index
 
 
-def steps(context: ReadContext, changes: Sequence[TableDelta]) -> list[FragmentsByShard]:
-    """Returns the steps that write the changes. Each one is small enough for a shard."""
-    by_shard: dict[str, list[list[Fragment]]] = {}
-    loads: dict[str, tuple[int, int]] = {}
-    pieces = [_pieces(context, each, is_added=False) for each in changes]
-    pieces += [_pieces(context, each, is_added=True) for each in changes]
-    for shard, fragment, count, size in (piece for each in pieces for piece in each):
-        batches, (rows_so_far, size_so_far) = by_shard.setdefault(shard, [[]]), loads.get(shard, (0, 0))
-        if batches[-1] and (rows_so_far + count > STEP_ROWS or size_so_far + size > STEP_BYTES):
-            batches.append([])
-            rows_so_far = size_so_far = 0
-        batches[-1].append(fragment)
-        loads[shard] = rows_so_far + count, size_so_far + size
-    rounds = zip_longest(*by_shard.values())
-    return [{shard: batches for shard, batches in zip(by_shard, step, strict=True) if batches} for step in rounds]
+class Piece:
+    """One fragment of a step, while it is being filled. `size` counts the bytes of its rows."""
+
+    def __init__(self, shard: int, fragment: Fragment) -> None:
+        self.shard = f"s{shard}"
+        self.fragment = fragment
+        self.size = 0
+        self.prefixes: set[bytes] = set()  # that it locks already
 
 
-def _pieces(context: ReadContext, delta: TableDelta, is_added: bool) -> Iterator[tuple[str, Fragment, int, int]]:
-    """Yields fragments with their shard, their number of rows, and their bytes."""
-    table, rows = delta.table, delta.added if is_added else delta.removed
-    mode = "NX" if delta.added and delta.removed else "X"  # the shard sees from its images which keys change
-    locator, table_lock = KeyLocator(table, table.primary_key, len(table.primary_key)), Lock(table.id, b"", "IX")
-    max_rows = max(1, min(FRAGMENT_ROWS, FRAGMENT_VALUES // len(table.columns)))
-    waiting: dict[int, tuple[list[Row], dict[bytes, Lock], list[int]]] = {}
-    for row in rows:
-        path, shard = locator.locate(key_of(table, row), context.shards)
-        batch, locks, sizes = waiting.get(shard) or waiting.setdefault(shard, ([], {}, []))
-        batch.append(row)
-        locks.update([(lock.key, lock) for lock in locator.locks(table_lock, path, "IX", mode)])
-        sizes.append(sum([len(value) for value in row if type(value) in (str, bytes)]))
-        if len(batch) >= max_rows or sizes[-1] * max_rows > STEP_BYTES:
-            del waiting[shard]
-            yield f"s{shard}", _fragment(context, table, batch, list(locks.values()), is_added), len(batch), sum(sizes)
-    for shard, (batch, locks, sizes) in waiting.items():
-        yield f"s{shard}", _fragment(context, table, batch, list(locks.values()), is_added), len(batch), sum(sizes)
+class TableWriter:
+    """Builds the fragments that write rows of one table or index by their keys. A bound plan keeps its writers."""
+
+    def __init__(self, table: TableDef) -> None:
+        self.table = table
+        self._locator = KeyLocator(table, table.primary_key, len(table.primary_key))
+        self._tables = [(table.id, table.version)]
+        self._insert = insert_head(table) + placeholders(len(table.columns), 1, 0)
+        # The entry with some keys may belong to another row while a unique index is built, or if its function lies.
+        may_be_foreign = table.job_id or (table.is_stored_index and table.calls_routine)
+        self._identity = list(range(len(table.columns)) if may_be_foreign else table.primary_key)
+        head = f"DELETE FROM {table.physical}"
+        self._delete = f"{head} WHERE {reads.one_of([table.columns[at].sql for at in self._identity], 1, 0)}"
+        self._condition = len(head), len(self._delete)
+
+    def shard_of(self, row: Row, shards: ShardMap) -> str:
+        return f"s{self._locator.locate(key_of(self.table, row), shards)[1]}"
+
+    def pieces(self, context: ReadContext, rows: list[Row], is_added: bool, mode: str) -> list[Piece]:
+        """Returns the pieces that insert or delete the rows, with a lock of this `mode` on each."""
+        table_id = self.table.id
+        key_columns = self.table.primary_key
+        shards = context.shards
+        pieces: list[Piece] = []
+        filling: dict[int, Piece] = {}
+        for row in rows:
+            path, shard = self._locator.locate([row[at] for at in key_columns], shards)
+            size = length_of(row)
+            piece = filling.get(shard)
+            if piece is None or len(piece.fragment.batch) >= FRAGMENT_ROWS or piece.size + size > FRAGMENT_BYTES:
+                piece = filling[shard] = Piece(shard, self._fragment(context.statement, is_added, mode))
+                pieces.append(piece)
+            fragment = piece.fragment
+            key = path.pop()
+            for prefix in path:
+                if prefix not in piece.prefixes:
+                    piece.prefixes.add(prefix)
+                    fragment.locks.append(Lock(table_id, prefix, "IX"))
+            fragment.locks.append(Lock(table_id, key, mode))
+            fragment.batch.append(row if is_added else [row[at] for at in self._identity])
+            piece.size += size
+        return pieces
+
+    def _fragment(self, statement: int, is_added: bool, mode: str) -> Fragment:
+        locks = [Lock(self.table.id, b"", "IX")]
+        fragment = Fragment(statement, self._insert if is_added else self._delete, [], self._tables, locks, True)
+        fragment.point = True
+        if is_added:
+            fragment.keeps_rows = True
+            fragment.is_ready = mode == "X"
+        else:
+            fragment.condition = self._condition
+        return fragment
 
 
-def _fragment(context: ReadContext, table: TableDef, rows: list[Row], locks: list[Lock], is_added: bool) -> Fragment:
-    tables = [(table.id, table.version)]
-    if is_added:
-        sql = insert_head(table) + placeholders(len(table.columns), len(rows), 0)
-        return Fragment(
-            context.statement, sql, [value for row in rows for value in row], tables, locks, True, point=True
-        )
-    # The entry with these keys may belong to another row while a unique index is being built, or if its function lies.
-    may_be_foreign = table.job_id or (table.is_stored_index and table.calls_routine)
-    columns = range(len(table.columns)) if may_be_foreign else table.primary_key
-    head = f"DELETE FROM {table.physical}"
-    sql = f"{head} WHERE {reads.one_of([table.columns[at].sql for at in columns], len(rows), 0)}"
-    values = [row[at] for row in rows for at in columns]
-    return Fragment(context.statement, sql, values, tables, locks, True, point=True, condition=(len(head), len(sql)))
+def steps(
+    context: ReadContext, changes: Sequence[TableDelta], writers: dict[int, TableWriter] | None = None
+) -> list[FragmentsByShard]:
+    """Returns the steps that write the changes. Each one is small enough for a shard. `writers` has that of each
+    table by its id, if the caller keeps them."""
+    deletions: list[Piece] = []
+    insertions: list[Piece] = []
+    for delta in changes:
+        writer = TableWriter(delta.table) if writers is None else writers[delta.table.id]
+        # With NX, the shard sees from its images which keys change, and takes X for those.
+        mode = "NX" if (delta.added and delta.removed) or delta.may_exist else "X"
+        if delta.removed:
+            deletions += writer.pieces(context, delta.removed, False, mode)
+        insertions += writer.pieces(context, delta.added, True, mode)
+    rounds: list[FragmentsByShard] = []
+    loads: dict[str, tuple[int, int, int]] = {}  # the number, the rows and the bytes of each shard's last step
+    for piece in deletions + insertions:
+        number, row_count, size = loads.get(piece.shard, (0, 0, 0))
+        added_rows = len(piece.fragment.batch)
+        if row_count and (row_count + added_rows > STEP_ROWS or size + piece.size > STEP_BYTES):
+            number += 1
+            row_count = 0
+            size = 0
+        loads[piece.shard] = number, row_count + added_rows, size + piece.size
+        if number == len(rounds):
+            rounds.append({})
+        rounds[number].setdefault(piece.shard, []).append(piece.fragment)
+    return rounds
 
 
 def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ReadPlan]:

@@ -8,7 +8,7 @@ A parent only has to keep its key, so it gets a key-share lock, and others may u
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import Any, ClassVar, NamedTuple
 
 import msgspec
@@ -16,6 +16,7 @@ import msgspec
 from nodes.sql.gather import indexes, reads, rows
 from nodes.sql.gather.reads import ReadContext, ReadPlan, RowFilter, Tuples
 from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.keys import encoder
 from nodes.sql.plan import IndexedTable
 from nodes.sql.schema import DEFERRED, IMMEDIATE, ForeignKeyDef, IndexDef, TableDef
 from nodes.sql.values import foreign_keys, types
@@ -143,6 +144,18 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
     def _detail(self, table: TableDef) -> dict[str, str]:
         return {"table": table.local_name, "constraint": self.constraint.short_name}
+
+    def without(self, parents: Set[bytes]) -> list[ConstraintCheck]:
+        """Returns what is left to check if the parents with these encoded primary keys are known to stay."""
+        key = self.constraint.detail
+        table = self.parent.table
+        if not parents or not isinstance(key, ForeignKeyDef) or len(self.keys) > MERGED_BYTES:
+            return [self]
+        columns = [table.columns[at] for at in table.primary_key]
+        if sides_of(key, self.child, self.parent)[1].compared != [column.sql for column in columns]:
+            return [self]
+        encode = encoder(tuple([column.type for column in columns]))
+        return self.with_keys([values for values in _decode_keys(self.keys) if encode(values) not in parents])
 
     def with_keys(self, keys: Tuples) -> list[ConstraintCheck]:
         """Returns checks like this one that cover the keys together."""

@@ -15,6 +15,7 @@ from nodes.sql.privileges import ROLES_ENTRY, Roles
 from nodes.sql.pushdown.expressions import OidResolver
 from nodes.sql.schema import CATALOG_TABLE, IMMEDIATE, SEQUENCE, SKIP_LOCKED, TABLE, TableDef
 from nodes.sql.tree import Node
+from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import ADMIN, NO_GRANTS
 
@@ -52,6 +53,8 @@ class GatherPlanner:
         plan.resolves_conflicts = any(node["onConflictAction"] != "0" for node in writes)
         plan.may_replace_rows = len(writes) > 1 or any(node["operation"] == MERGE for node in writes)
         self._add_sequences(statement["planTree"], nodes, loaded)
+        if writes == [statement["planTree"]] and writes[0]["operation"] == INSERT:
+            self._count_draws(writes[0]["lefttree"])
         row_marks = [mark for mark in statement["rowMarks"] or () if mark["strength"] != "0"]
         self.locked = [self._written(statement["rtable"][int(mark["rti"]) - 1]["relid"]).name for mark in row_marks]
         if plan.skip_locked_scans:
@@ -145,6 +148,26 @@ class GatherPlanner:
         ]
         if any(name in SEQUENCE_STATES for name, _ in calls):
             self.plan.sequences[:0] = [(without_ddl(each), 0) for each in loaded if each.kind == SEQUENCE]
+
+    def _count_draws(self, source: Node) -> None:
+        """Takes the input of an INSERT. COPY and Django's `bulk_create` insert all rows of a function."""
+        plan = self.plan
+        if source[""] != "FUNCTIONSCAN" or source["qual"]:
+            return
+        ids = certain_draws([target["expr"] for target in source["targetlist"] or ()], self._names)
+        drawn = [entry.id for id in ids if (entry := self._entry_of(id))]
+        if all(sequence.id in drawn and count < 0 for sequence, count in plan.sequences):
+            plan.draws_per_row = [drawn.count(sequence.id) for sequence, _ in plan.sequences]
+            lengths = [self._unnested_length(function["funcexpr"]) for function in source["functions"]]
+            plan.sequences = plan.sequences_for(max(lengths))
+
+    def _unnested_length(self, call: Node) -> int:
+        """Returns how many rows the call has at least: the first dimension of a constant array, or else 0."""
+        if call[""] != "FUNCEXPR" or self._names.function(call["funcid"]) != "unnest":
+            return 0
+        array = call["args"][0]
+        is_array = int(array.get("consttype", 0)) in types.NATIVE_ARRAYS | types.NORMALIZED_ARRAYS
+        return int.from_bytes(array.get("datum", b"")[16:20], "little") if is_array else 0
 
     def _sequences_of_actions(self) -> list[TableDef]:
         """Returns the sequences from which a foreign key's SET DEFAULT may take values."""

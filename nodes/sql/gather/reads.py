@@ -347,7 +347,7 @@ def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
     if "?" not in sql:
         return []
     named, numbered = set(_PARAMETER.findall(sql)), enumerate(params[: last_parameter(sql)], 1)
-    return [value if str(number) in named and not isinstance(value, list) else None for number, value in numbered]
+    return [value if str(number) in named else None for number, value in numbered]
 
 
 def _keyset_condition(table: TableDef, order: Sequence[SortKey], last: list[Value], before: int) -> str:
@@ -385,3 +385,12 @@ def sort_key_sql(table: TableDef, order: SortKey) -> str:
 def by_keys(context: ReadContext, table: TableDef, keys: Tuples, projection: tuple[int, ...] = ()) -> FragmentsByShard:
     """Returns fragments for the rows with these keys or key prefixes."""
     return read(context, table, keys, RowFilter(projection=projection)) if keys else {}
+
+
+def together(rounds: Sequence[FragmentsByShard]) -> FragmentsByShard:
+    """Returns one round in which each shard runs its fragments of all these, in order."""
+    parts: FragmentsByShard = {}
+    for fragments_by_shard in rounds:
+        for shard, fragments in fragments_by_shard.items():
+            parts.setdefault(shard, []).extend(fragments)
+    return parts

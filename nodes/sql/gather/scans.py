@@ -215,7 +215,8 @@ class ScanCollector:
     def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
         """A condition that can fail stays with PostgreSQL, which may never evaluate it."""
         item = scope.translate(part)
-        if (equality := scope.equality(part)) and not equality[0].may_fail:
+        equality = scope.equality(part)
+        if equality and not equality[0].may_fail and not any(value.is_list for value in equality[1]):
             one, values = equality
             constants = [value.constant for value in values if value.constant is not expressions.NOT_CONSTANT]
             computed = ", ".join([value.sql for value in values if value.constant is expressions.NOT_CONSTANT])

@@ -15,9 +15,10 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from nodes.sql import tree
+from nodes.sql.literals import MAX_ELEMENTS
 from nodes.sql.plan import ShardSql
 from nodes.sql.pushdown import operators
-from nodes.sql.schema import BOOLEAN, NUMERIC, TEXT, TIMESTAMPTZ, TableDef, literal
+from nodes.sql.schema import BOOLEAN, NUMERIC, TEXT, TIMESTAMPTZ, UUID, TableDef, literal
 from nodes.sql.tree import Node
 from nodes.sql.values import collations, datetimes, numerics, types
 from nodes.sql.values.collations import Collation
@@ -27,6 +28,8 @@ from txstore.protocol.requests import TimeSettings, Value
 
 MAX_DEPTH, MAX_SQL_LENGTH = 100, 100_000  # the engine limits the depth, and repeated operands could double the text
 NOT_CONSTANT: Any = object()  # means "not a constant", because None is the constant NULL
+CLOCK_POSITIONS = {"statement_timestamp": 0, "now": 1, "current_timestamp": 1}  # after the parameters
+LISTED_TYPES = (*types.INTEGERS, *types.TEXTS, UUID)  # an IN list of these may be one parameter
 
 _QUOTED = re.compile(r"""'[^']*'|"[^"]*["]""")
 _NUMBERED = re.compile(r"\?(\d+)")
@@ -79,6 +82,7 @@ class TypedExpr:
     may_fail: bool = False
     may_fold: bool = False
     collation: Collation = collations.C
+    is_list: bool = False  # its parameter has all values of an IN list, which have this type
 
     @property
     def is_source(self) -> bool:
@@ -147,8 +151,8 @@ def conjuncts(node: Node | list[Node] | None) -> list[Node]:
 
 
 class Scope:
-    """Translates expressions over the range table entry `source`, which is `table`. The transaction's time follows the
-    `parameters`; it is not available if that is -1. `override` may translate a node before the usual rules do."""
+    """Translates expressions over the range table entry `source`, which is `table`. The clocks follow the
+    `parameters`; they are not available if that is -1. `override` may translate a node before the usual rules do."""
 
     def __init__(self, names: OidResolver, table: TableDef | None, parameters: int, source: str = "1") -> None:
         self.names = names
@@ -194,6 +198,8 @@ class Scope:
         if not (is_list or node[""] == "OPEXPR") or self.names.operator(node["opno"]) != "=":
             return None
         left, right = node["args"]
+        if is_list and (listed := self._list_parameter(right)) is not None:
+            return self.translate(left), [listed] * MAX_ELEMENTS  # the plan must suit the longest list
         one, others = self.translate(left), self._list(right) if is_list else [self.translate(right)]
         if not is_list and not one.uses_row:
             one, others = others[0], [one]
@@ -234,7 +240,10 @@ class Scope:
 
     def _parameter(self, node: Node) -> TypedExpr | None:
         type, number = types.NATIVE.get(int(node["paramtype"])), int(node["paramid"])
-        if type is None and self.takes_any_parameter and int(node["paramtype"]) < _FIRST_DERIVED_TYPE:
+        is_stored_as_text = (
+            int(node["paramtype"]) < _FIRST_DERIVED_TYPE and int(node["paramtype"]) not in types.NATIVE_ARRAYS
+        )
+        if type is None and self.takes_any_parameter and is_stored_as_text:
             type = "opaque"
         return TypedExpr(type, f"?{number}", parameter=number - 1) if type and node["paramkind"] == "0" else None
 
@@ -271,8 +280,9 @@ class Scope:
 
     def _function(self, node: Node) -> TypedExpr | None:
         name = self.names.function(node["funcid"])
-        if name in ("now", "current_timestamp") and self.parameters >= 0 and not node["args"]:
-            return TypedExpr(TIMESTAMPTZ, f"?{self.parameters + 1}", parameter=self.parameters)
+        if name in CLOCK_POSITIONS and self.parameters >= 0 and not node["args"]:
+            position = self.parameters + CLOCK_POSITIONS[name]
+            return TypedExpr(TIMESTAMPTZ, f"?{position + 1}", parameter=position)
         if name in ("lower", "upper"):
             return self._with_case(name, node, node["args"][0])
         if name in ("numeric", "varchar") and node["funcformat"] == "0":
@@ -325,10 +335,22 @@ class Scope:
             raise Untranslatable from None
         return [constant(type, value) for value in values]
 
+    def _list_parameter(self, node: Node) -> TypedExpr | None:
+        """A client's own array may be too long, or have several dimensions."""
+        if node.get("paramkind") != "0" or int(node["paramid"]) not in self.names.literals:
+            return None
+        type = types.NATIVE_ARRAYS.get(int(node["paramtype"]))
+        if type not in LISTED_TYPES:
+            return None
+        number = int(node["paramid"])
+        return TypedExpr(type, f"SELECT value FROM json_each(?{number})", parameter=number - 1, is_list=True)
+
     def _in(self, node: Node) -> TypedExpr | None:
         operator = self.names.operator(node["opno"])
         keyword = {("=", "true"): "IN", ("<>", "false"): "NOT IN"}.get((operator, node["useOr"]))
-        left, items = self.translate(node["args"][0]), self._list(node["args"][1])
+        left = self.translate(node["args"][0])
+        listed = self._list_parameter(node["args"][1]) if left.uses_row else None
+        items = self._list(node["args"][1]) if listed is None else [listed]
         if keyword is None or any(types.family(item.type) != types.family(left.type) for item in items):
             return None
         return derived(

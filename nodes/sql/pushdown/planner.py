@@ -19,7 +19,7 @@ from math import prod
 from nodes.sql import schema
 from nodes.sql.binding import MAX_KEY_BYTES, MAX_KEY_COMBINATIONS, MAX_LOCKED_KEYS, snapshot_of
 from nodes.sql.catalog import Catalog
-from nodes.sql.plan import InsertPlan, KeyRoute, SearchPlan, ShardSql
+from nodes.sql.plan import CLOCKS, InsertPlan, KeyRoute, SearchPlan, ShardSql
 from nodes.sql.pushdown import operators
 from nodes.sql.pushdown.expressions import (
     MAX_SQL_LENGTH,
@@ -45,10 +45,10 @@ Equalities = dict[int, list[TypedExpr]]
 
 
 class ConstantPool:
-    """Collects the constants of a plan, which follow its parameters and the transaction's time."""
+    """Collects the constants of a plan, which follow its parameters and the clocks."""
 
     def __init__(self, parameters: int) -> None:
-        self.first = parameters + 1
+        self.first = parameters + CLOCKS
         self.constants: list[Value] = []
 
     def position(self, source: TypedExpr) -> int:

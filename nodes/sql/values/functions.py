@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import apsw
+import msgspec
 
 from nodes.sql.time_budget import LOOP_BUDGET, MAX_ARGUMENT_BYTES, TimeBudget
 from nodes.sql.values import (
@@ -64,6 +65,14 @@ def register(connection: apsw.Connection, budget: TimeBudget, skips_checks: Call
         for name, (step, end) in aggregates.items():
             connection.create_aggregate_function(name, _factory(state, step, end), 1)
     connection.create_collation(numerics.COLLATION, numerics.compare)
+    connection.convert_binding = _as_json_array
+
+
+def _as_json_array(cursor: apsw.Cursor, number: int, value: Any) -> str:
+    """Binds the values of an IN list, which the statement reads through `json_each`."""
+    if not isinstance(value, list):
+        raise TypeError(f"parameter {number} is a {type(value).__name__}")
+    return msgspec.json.encode(value).decode()
 
 
 def _with_budget(function: Callable[..., Any], budget: TimeBudget, max_bytes: int) -> Callable[..., Any]:

@@ -44,7 +44,7 @@ STEPS_PER_ROW = 10  # in a typical scan
 NO_TABLES: Sequence[tuple[int, int]] = ()
 
 _CURRENT = re.compile(r"t(\d+)_\d+")
-_READABLE = re.compile(r"t\d+_\d+(__history|__seen)?")  # the last one exists only in a worker's memory
+_READABLE = re.compile(r"json_each|t\d+_\d+(__history|__seen)?")  # the last one exists only in a worker's memory
 _RESERVED = re.compile(r"(sqlite|engine|pragma)_", re.IGNORECASE)
 _WRITES = frozenset((apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE))
 _ALWAYS_ALLOWED = frozenset((apsw.SQLITE_SELECT, apsw.SQLITE_RECURSIVE, apsw.SQLITE_FUNCTION))
@@ -168,17 +168,25 @@ class SqliteConnection:
             self.limit(apsw.SQLITE_LIMIT_LENGTH, _INTERNAL_VALUE_BYTES)
 
     def run(
-        self, sql: str, params: Any, writable: Sequence[tuple[int, int]], *, reprepare: bool = False
+        self,
+        sql: str,
+        params: Any,
+        writable: Sequence[tuple[int, int]],
+        *,
+        reprepare: bool = False,
+        is_batch: bool = False,
     ) -> list[list[Any]]:
         """Runs a user's statement. Raises STATEMENT_ERRORS if it fails, TooLarge for an oversized result, and
         BudgetExceeded if it exceeds `budget`. `reprepare` bypasses the statement cache, because a cached statement
-        keeps reading the tables that its names referred to when it was prepared."""
+        keeps reading the tables that its names referred to when it was prepared. If it `is_batch`, it runs once for
+        each item of `params`."""
         self.sandbox.close(writable)
         self.counted_bytes = 0
         self.limit(apsw.SQLITE_LIMIT_LENGTH, _SHORT_VALUE_BYTES if self.budget.is_limited else _VALUE_BYTES)
         flags = USER_WRITE if writable else USER_READ
+        execute: Any = self.cursor.executemany if is_batch else self.execute
         try:
-            return collect_rows(self.execute(sql, params, prepare_flags=flags, can_cache=not reprepare))
+            return collect_rows(execute(sql, params, prepare_flags=flags, can_cache=not reprepare))
         except BaseException as error:
             # A new cursor keeps the remains of the failed statement away from the next one.
             self.cursor.close(True)

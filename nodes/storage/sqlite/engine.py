@@ -35,6 +35,7 @@ from nodes.sql.schema import (
     TableDef,
     TableLifetime,
     as_change,
+    has_only_ready_rows,
 )
 from nodes.sql.time_budget import BudgetExceeded
 from nodes.storage.sqlite import spills
@@ -317,6 +318,9 @@ class SqliteEngine(SqliteStore):
         assert not self._applying, "nothing is evaluated between begin and commit"
         main, changes = self._main, self._changes
         statement, rows = -1, []
+        # Ready rows are their own images. SQLite still tries them, because one that it refuses would stop all replicas.
+        is_ready = not staged and has_only_ready_rows(fragments)
+        ready = [Image(each.tables[0][0], None, 0, row) for each in fragments for row in each.batch] if is_ready else []
         try:
             self._materialize(fragments, staged)
             if not main.db.in_transaction:
@@ -327,11 +331,11 @@ class SqliteEngine(SqliteStore):
             if staged:
                 stage(main, self._tables.layouts, staged)
             main.budget.begin(budget_ms)
-            main.db.preupdate_hook(self._on_change)
+            main.db.preupdate_hook(None if is_ready else self._on_change)
             for fragment in fragments:
                 statement = fragment.statement
                 rows.append(self._run(fragment, budget_ms))
-            return Evaluation(rows, net_images(changes, self._tables.by_name, self._tables.layouts, staged))
+            return Evaluation(rows, ready or net_images(changes, self._tables.by_name, self._tables.layouts, staged))
         except STORAGE_ERRORS as error:
             self.rollback()  # the savepoint may no longer exist
             raise storage_error(error, self.path) from error
@@ -339,7 +343,7 @@ class SqliteEngine(SqliteStore):
             return Evaluation([], [], describe(error, self._tables.by_name, statement))
         finally:
             main.db.preupdate_hook(None)
-            self._dirty_rows += len(changes) + len(staged)
+            self._dirty_rows += len(changes) + len(staged) + len(ready)
             changes.clear()
             main.budget.end()
             main.sandbox.open()
@@ -371,7 +375,11 @@ class SqliteEngine(SqliteStore):
                 try_definition(self.table(table.id), table)
         if not fragment.sql:
             return ShardRows([], 0)
-        if fragment.writes:
+        if fragment.batch:
+            changes_before = self._main.db.total_changes()
+            rows = self._main.run(fragment.sql, fragment.batch, fragment.tables, is_batch=True)
+            count = self._main.db.total_changes() - changes_before
+        elif fragment.writes:
             rows = self._main.run(fragment.sql, fragment.params, fragment.tables)
             count = self._main.db.changes()
         else:

@@ -140,6 +140,9 @@ class StoreView:
             self._validate_ddl(fragment.ddl)
         if not fragment.sql or (fragment.needs_rows and self._is_empty(fragment.tables[0][0])):
             return ShardRows([], 0)
+        if fragment.batch:  # the event loop leaves only wide rows and slow checks to a worker
+            singles = [msgspec.structs.replace(fragment, params=params, batch=[]) for params in fragment.batch]
+            return ShardRows([], sum([self._run(single).row_count for single in singles]))
         rows = self._search(fragment)
         if rows is None:
             self._fetch_for(fragment)
@@ -199,6 +202,7 @@ class StoreView:
             if not taken and error is not None:
                 raise error
             if not taken:
+                connection.execute("RELEASE change")
                 return rows
             connection.execute("ROLLBACK TO change")
             del self._changes[begun_at:]

@@ -75,7 +75,7 @@ from nodes.core.txn.participant.state import ShardState
 from nodes.core.txn.participant.write_set import Write
 from nodes.core.txn.priorities import has_timestamp
 from nodes.core.work import Evaluate
-from nodes.sql.schema import ALL_APPLICATIONS, Fragment, Image
+from nodes.sql.schema import ALL_APPLICATIONS, Fragment, Image, has_only_ready_rows
 from nodes.sql.time_budget import BudgetExceeded
 from txstore.errors import ErrorInfo, SnapshotTooOld, StoreError
 from txstore.protocol import applications, ids
@@ -626,7 +626,7 @@ class StatementRunner:
         try:
             if limits.may_run_inline(fragments) or (may_scan and self._scans_few_rows(fragments)):
                 with suppress(BudgetExceeded):
-                    return self._state.evaluate(fragments, staged, limits.INLINE_BUDGET_MS)
+                    return self._state.evaluate(fragments, staged, limits.budget_ms(fragments))
             self._state.flush()
         except StoreBlocked as error:
             return Evaluation([], [], error.info)
@@ -669,9 +669,11 @@ class StatementRunner:
 
     def _write_locks(self, active: ActiveTxn) -> LockList:
         locks = self._participant.locks
-        held = locks.held_by(active.txn)
-        wanted = lock_planning.image_locks(self._state.engine, held, active.images)
-        required = lock_planning.locks_to_acquire(held, wanted, locks.counts_of(active.txn))
+        required: LockList = []
+        if not has_only_ready_rows(active.fragments):
+            held = locks.held_by(active.txn)
+            wanted = lock_planning.image_locks(self._state.engine, held, active.images)
+            required = lock_planning.locks_to_acquire(held, wanted, locks.counts_of(active.txn))
         return required + self._participant.spiller.table_locks(active) if active.step else required
 
     def _check_limits(self, active: ActiveTxn, evaluation: Evaluation, added_bytes: int) -> ErrorInfo | None:

@@ -31,7 +31,7 @@ from nodes.sql.schema import Change, Image
 from txstore.errors import ErrorInfo
 
 MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
-SPILL_ROWS = 250  # limits one entry
+SPILL_ROWS = 1_000  # limits one entry
 ROW_BYTES = 1 << 10  # in both limits, wide rows count as one row for this many bytes
 
 Batch = list[Image] | Change

@@ -15,7 +15,7 @@ from nodes.core.engine import Engine
 from nodes.core.locks import Resource
 from nodes.core.txn.entries import encode
 from nodes.sql import keys
-from nodes.sql.schema import Change, Fragment, Image
+from nodes.sql.schema import Change, Fragment, Image, TableDef
 
 
 class Write:
@@ -112,21 +112,25 @@ class WriteSet:
         """Takes the `images` of an evaluation that ran on the `restored` writes."""
         for write in restored:
             self._change(write.image.table, write.path[-1], None)
-        table_id = -1
+        by_table: dict[int, list[Image]] = {}
         for image in images:
-            if image.table != table_id:
-                table_id = image.table
-                table = engine.table(table_id)
-                assert table is not None, "an image names a table that this shard does not have"
-                positions = table.primary_key
-                path_of = keys.path_encoder(tuple([table.columns[at].type for at in positions]))
+            by_table.setdefault(image.table, []).append(image)
+        for table_id, of_table in by_table.items():
+            table = engine.table(table_id)
+            assert table is not None, "an image names a table that this shard does not have"
+            self._add_all(table, of_table)
+
+    def _add_all(self, table: TableDef, images: list[Image]) -> None:
+        positions = table.primary_key
+        path_of = keys.path_encoder(tuple([table.columns[at].type for at in positions]))
+        for image in images:
             old_key = image.old_key
             new_key = None if image.row is None else [image.row[at] for at in positions]
             if old_key is None or new_key is None or old_key == new_key:
                 self._add(image, path_of(old_key or new_key or []))
             else:
-                self._add(Image(table_id, old_key, image.old_ts, None, image.old_bytes), path_of(old_key))
-                self._add(Image(table_id, None, 0, image.row), path_of(new_key))
+                self._add(Image(table.id, old_key, image.old_ts, None, image.old_bytes), path_of(old_key))
+                self._add(Image(table.id, None, 0, image.row), path_of(new_key))
 
     def _add(self, image: Image, path: list[bytes]) -> None:
         table = self.tables.get(image.table)

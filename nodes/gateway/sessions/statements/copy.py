@@ -33,7 +33,7 @@ from nodes.pgwire.tokens import TokenStream
 from txstore.errors import NotSupported, StoreError
 from txstore.protocol.classifier import READ, WRITE
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
-from txstore.protocol.requests import FIRST_TYPE_ID
+from txstore.protocol.requests import FIRST_TYPE_ID, CopyPart
 
 MAX_UNSTAGED_BYTES = 16 << 20
 MAX_NAME_CHARACTERS = 200
@@ -214,8 +214,11 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
         return await _insert_at_once(session, batches, head, table, targets)
     async for batch, where in batches:
         with session.user.holding(BATCH_BYTES + len(batch.json)):
-            inserted = await _insert(session, insert, [batch.json], where)
+            inserted = await _insert(session, insert, [batch.json], where, CopyPart(batch.count, is_last=False))
         count += batch.count if _counts_skipped_rows(targets) else inserted
+    if (txn := transactions.current_block().txn) is not None and txn.has_due_checks:
+        with session.settings.without_default_timeout():
+            await _insert(session, insert, ["[]"], f"COPY {table}", CopyPart(0, is_last=True))
     return count
 
 
@@ -271,10 +274,13 @@ async def _stage(session: SqlSession, waiting: list[str], staged: int) -> int:
     return staged
 
 
-async def _insert(session: SqlSession, insert: SqlCommand, params: list[str], where: str) -> int:
+async def _insert(
+    session: SqlSession, insert: SqlCommand, params: list[str], where: str, part: CopyPart | None = None
+) -> int:
     """Returns the number of rows that no trigger has left out."""
     try:
-        return int((await session.runner.run(insert, [*params], is_autocommit=False)).tag.split()[-1])
+        result = await session.runner.run(insert, [*params], is_autocommit=False, copy_part=part)
+        return int(result.tag.split()[-1])
     except StoreError as error:
         raise _with_context(error, where) from None
 

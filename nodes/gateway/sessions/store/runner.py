@@ -43,6 +43,7 @@ from txstore.protocol.requests import (
     PAGE_ROWS,
     SPOOLED,
     Column,
+    CopyPart,
     Isolation,
     PageRequest,
     Reply,
@@ -87,7 +88,9 @@ class SessionRunner:
         self._facts_key = (0, False, "")
         self._wasted_runs = 0
 
-    async def run(self, command: SqlCommand, params: Params, is_autocommit: bool) -> ResultSet:
+    async def run(
+        self, command: SqlCommand, params: Params, is_autocommit: bool, copy_part: CopyPart | None = None
+    ) -> ResultSet:
         """`is_autocommit` is as in `Portal`."""
         transactions = self._transactions
         self._user.check_memory_limit()
@@ -101,6 +104,7 @@ class SessionRunner:
         if command.kind == DDL:
             return await self._change_schema(block, command, params)
         statement = self._statement(command, params)
+        statement.copy_part = copy_part
         is_committed_schema = block is None or not block.has_changed_schema
         if command.may_read_catalogs and is_committed_schema and (beside := await self._beside_block(block, command)):
             return self._rows_of(command, await self._fetch(command, beside, statement))

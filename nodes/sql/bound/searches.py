@@ -15,28 +15,27 @@ With too many rows they raise one of the FALLBACKS, and that search runs.
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
+from functools import partial
 from itertools import chain, product
 from math import prod
 
 from nodes.sql import sizes
 from nodes.sql.binding import KeyLocator, column_list, snapshot_of
+from nodes.sql.bound import evaluation
+from nodes.sql.bound.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
 from nodes.sql.gather import indexes, reads
 from nodes.sql.gather.reads import FragmentsByShard, ReadContext, RowFilter, Tuples
 from nodes.sql.gather.rows import Row
 from nodes.sql.gather.steps import ComputeValues, comparable_values, fixed_values, top_rows
-from nodes.sql.inline import evaluation
-from nodes.sql.inline.evaluation import MAX_RESULT_BYTES, NeedsPostgres
-from nodes.sql.plan import EqualityFilter, GatherPlan, GatherStatement, InlineSelect, SortKey
+from nodes.sql.plan import BoundSelect, EqualityFilter, GatherPlan, GatherStatement, SortKey
 from nodes.sql.pushdown.expressions import joined, last_parameter
-from nodes.sql.schema import WAIT, Fragment, RowLocks, ShardRows, TableDef
+from nodes.sql.schema import WAIT, Fragment, RowLocks, TableDef
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.requests import Value
 
 MAX_ROWS, MAX_VALUES = 500, 10_000  # that a statement reads, and that one fragment returns
 MAX_TEXTS = 8  # a lookup keeps its SQL for this many numbers of keys
-
-Answers = dict[str, list[ShardRows]]
 
 
 class Lookup:
@@ -140,6 +139,8 @@ class ScanOperator:
         self.by_key = Lookup(table, len(table.primary_key), RowFilter())
 
     def context(self, base: ReadContext) -> ReadContext:
+        if base.at_snapshot:
+            return base
         return ReadContext(base.statement, base.shards, self.scan.writes, self.scan.wait, row_mode=self.scan.row_mode)
 
     def fragments(
@@ -182,7 +183,7 @@ class ScanOperator:
         return comparable_values(equal, wanted)
 
 
-class BoundSelect:
+class SearchOperators:
     """Holds the operators of each round. `fallbacks` counts the runs in a row that it has not answered."""
 
     def __init__(self, plan: GatherPlan) -> None:
@@ -200,44 +201,41 @@ def _order_of(plan: GatherPlan, scan: int) -> list[SortKey] | None:
     return plan.scans[scan].first_by
 
 
-def bound_select(plan: GatherPlan, inline: InlineSelect) -> BoundSelect:
-    """Binds a plan at its first run. The operators then stay with it, for as long as the node keeps the plan."""
-    if "operators" not in vars(inline):
-        vars(inline)["operators"] = BoundSelect(plan)
-    operators: BoundSelect = vars(inline)["operators"]
-    return operators
+def search_operators(plan: GatherPlan, bound_plan: BoundSelect) -> SearchOperators:
+    return operators_of(bound_plan, partial(SearchOperators, plan))
 
 
-class SelectRun:
-    """Runs a bound plan once. `row_count` counts the rows that the shards have looked at."""
+class SelectRun(PlanRun):
+    """Runs a SELECT, or the search of a write."""
 
-    def __init__(self, inline: InlineSelect, gathered: GatherStatement, context: ReadContext) -> None:
-        self.row_count = 0
-        self.result: list[Row] = []
-        self._inline_plan = inline
-        self._gathered = gathered
-        self._context = context
+    def __init__(self, bound_plan: BoundSelect, gathered: GatherStatement, context: ReadContext) -> None:
+        super().__init__(gathered, context)
+        self.is_searching = True
+        self._bound_plan = bound_plan
         self._top_limit = 0  # of the scan that gives the order for a LIMIT; 0 means all its rows
         self._is_truncated = False  # that scan has more rows
 
-    def rounds(self) -> Generator[FragmentsByShard, Answers, None]:
-        """Yields the fragments of each round, and takes their rows. It yields no fragments once it has the `result`."""
-        plan = self._gathered.plan
-        values = evaluation.stored_values(self._gathered)
+    def rounds(self) -> Rounds:
+        plan = self.gathered.plan
+        values = evaluation.stored_values(self.gathered)
         wanted = self._choose_limit(values)
         while True:
             self._is_truncated = False
             found: dict[int, list[Row]] = {}
-            for operators in bound_select(plan, self._inline_plan).rounds:
-                searches = [one.fragments(self._context, values, found, self._limit(one)) for one in operators]
+            for operators in search_operators(plan, self._bound_plan).rounds:
+                searches = [one.fragments(self.context, values, found, self._limit(one)) for one in operators]
                 answers = (yield _together(searches)) if any(searches) else {}
                 lookups = [self._on_searched(*pair, answers, found) for pair in zip(operators, searches, strict=True)]
                 answers = (yield _together(lookups)) if any(lookups) else {}
                 for operator, lookup in zip(operators, lookups, strict=True):
                     found[operator.number] += self._take(operator.by_key, lookup, answers)
-                if sum(map(len, found.values())) > min(MAX_ROWS, self._context.max_rows):
+                if sum(map(len, found.values())) > min(MAX_ROWS, self.context.max_rows):
                     raise NeedsPostgres("it finds too many rows")
-            self.result = evaluation.select(plan, self._inline_plan, values, found)
+            by_table: dict[int, list[Row]] = {}
+            for scan, scanned in found.items():
+                by_table.setdefault(plan.scans[scan].table, []).extend(scanned)
+            self.result = evaluation.select(plan, self._bound_plan, values, by_table)
+            self.row_count = len(self.result)
             if not self._is_truncated or len(self.result) >= wanted:
                 break
             self._top_limit *= reads.LIMIT_GROWTH
@@ -245,14 +243,14 @@ class SelectRun:
 
     def _choose_limit(self, values: list[Value]) -> int:
         """Returns the LIMIT. One more row shows whether the last one has ties."""
-        if (top_n := self._gathered.plan.top_n) is None:
+        if (top_n := self.gathered.plan.top_n) is None:
             return 0
         wanted, offset = [int(value or 0) for value in ComputeValues(top_n.limit, values).run()]
         self._top_limit = wanted + offset + 1 if wanted > 0 and offset >= 0 else 0
         return wanted
 
     def _is_top_n(self, operator: ScanOperator) -> bool:
-        top_n = self._gathered.plan.top_n
+        top_n = self.gathered.plan.top_n
         return top_n is not None and top_n.scan == operator.number
 
     def _limit(self, operator: ScanOperator) -> int:
@@ -267,7 +265,7 @@ class SelectRun:
         """Adds the rows to `found`, or returns the read of those to which the entries of an index point."""
         rows = self._take(operator.search, search, answers)
         if 0 < (limit := self._limit(operator)) <= len(rows):
-            top_n = self._gathered.plan.top_n if self._is_top_n(operator) else None
+            top_n = self.gathered.plan.top_n if self._is_top_n(operator) else None
             self._is_truncated |= top_n is not None
             if operator.search.order:
                 is_full_order = top_n is None or top_n.is_full_order
@@ -278,7 +276,7 @@ class SelectRun:
         if operator.index is None:
             return {}
         keys = [indexes.row_key(operator.index, entry) for entry in rows]
-        return operator.by_key.fragments(operator.context(self._context), keys, [], [], 0)
+        return operator.by_key.fragments(operator.context(self.context), keys, [], [], 0)
 
     def _take(self, lookup: Lookup, fragments: dict[str, Fragment], answers: Answers) -> list[Row]:
         """Removes the answers to these fragments, which come next on their shards."""
@@ -286,7 +284,7 @@ class SelectRun:
         for shard in fragments:
             answer = answers[shard][0]
             answers[shard] = answers[shard][1:]  # a shard on this node may still hold the list
-            self.row_count += max(len(answer.rows), answer.scanned)
+            self.scanned_rows += max(len(answer.rows), answer.scanned)
             if len(answer.rows) > lookup.max_rows:
                 raise NeedsPostgres("a shard has more rows than it has sent")
             rows += answer.rows

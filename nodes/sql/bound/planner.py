@@ -12,10 +12,19 @@ from functools import partial
 from typing import NamedTuple
 
 from nodes.sql import tree
+from nodes.sql.bound.evaluation import scratch_table
 from nodes.sql.gather import indexes
 from nodes.sql.gather.planner import certain_draws, sequence_in
-from nodes.sql.inline.evaluation import scratch_table
-from nodes.sql.plan import MAX_INSERTED_ROWS, GatherPlan, IndexedTable, InlineInsert, InlineSelect, InlineUpdate
+from nodes.sql.plan import (
+    CLOCKS,
+    MAX_INSERTED_ROWS,
+    BoundChange,
+    BoundInsert,
+    BoundSelect,
+    BoundUpdate,
+    GatherPlan,
+    IndexedTable,
+)
 from nodes.sql.pushdown import planner as pushdown
 from nodes.sql.pushdown.expressions import OidResolver, Scope, TypedExpr, Untranslatable, joined, shard_sql
 from nodes.sql.schema import BIGINT, CATALOG_TABLE, IMMEDIATE, TableDef
@@ -40,7 +49,7 @@ class IndexedColumns(NamedTuple):
     opaque: set[int]
 
 
-class InlinePlanner:
+class BoundPlanner:
     """`entry_of` is as in `GatherPlanner`."""
 
     def __init__(
@@ -50,7 +59,7 @@ class InlinePlanner:
         self._plan = plan
         self._entry_of = entry_of
         self._names = names
-        self._draws: list[int] = []  # see `InlineInsert`
+        self._draws: list[int] = []  # see `BoundInsert`
         self._arrays: list[int] = []  # the same
 
     def _position(self, id: str, entries: list[TableDef]) -> int:
@@ -61,7 +70,7 @@ class InlinePlanner:
 
     # -- SELECT
 
-    def plan_select(self) -> InlineSelect:
+    def plan_select(self) -> BoundSelect:
         """Takes inner and left joins of tables."""
         query, plan = self._query, self._plan
         if not pushdown.is_plain(query) or plan.skip_locked_scans or plan.sequences:
@@ -81,7 +90,7 @@ class InlinePlanner:
             for node, default in ((query["limitCount"], "-1"), (query["limitOffset"], "0"))
         )
         sql += f" LIMIT {limit} + 0 * {offset} OFFSET {offset}"  # it skips the OFFSET after LIMIT 0
-        return InlineSelect(shard_sql(_short(sql)), shard_sql(_short(self._folded(scope))))
+        return BoundSelect(shard_sql(_short(sql)), shard_sql(_short(self._folded(scope))))
 
     def _add_tables(self, scope: Scope) -> dict[str, str]:
         """Returns the scratch table of each range table entry, by its number."""
@@ -116,7 +125,7 @@ class InlinePlanner:
         opaque |= {at for each in stored.indexes if not _is_plain(each) for at in indexes.detail_of(each).columns}
         return stored, scope, opaque
 
-    def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> InlineInsert:
+    def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> BoundInsert:
         """Takes VALUES or `SELECT * FROM unnest(…)` of parameters, also with an ON CONFLICT DO NOTHING that has no
         target. `table` includes its checks."""
         query, (stored, scope, opaque) = self._query, self._write_scope(indexed)
@@ -146,7 +155,7 @@ class InlinePlanner:
         rules += [f"({each.expression}) IS NOT 0" for each in table.checks]
         sql = f"WITH added ({', '.join([each.sql for each in table.columns])}) AS MATERIALIZED (VALUES {rows})"
         sql += f" SELECT {', '.join(outputs)} FROM added WHERE {joined('AND', rules or ['1'])}"
-        return InlineInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized), self._arrays)
+        return BoundInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized), self._arrays)
 
     def _unnested(self, source: Node) -> list[Node]:
         """Returns the arrays of a subquery that does nothing but unnest them."""
@@ -189,10 +198,10 @@ class InlinePlanner:
             return None
         self._draws.append(self._position(id, [each for each, _ in self._plan.sequences]))
         type = types.NATIVE[int(node["typeId"])] if "typeId" in node else BIGINT
-        number = len(self._plan.parameters) + 1 + len(self._draws)
+        number = len(self._plan.parameters) + CLOCKS + len(self._draws)
         return TypedExpr(type, f"pg_int{types.BITS[type] // 8}(?{number})", may_fail=True)
 
-    def plan_update(self, indexed: IndexedColumns) -> InlineUpdate:
+    def plan_update(self, indexed: IndexedColumns) -> BoundUpdate:
         """Takes an UPDATE of one row by its key, which returns nothing."""
         query, plan, (stored, scope, opaque) = self._query, self._plan, self._write_scope(indexed)
         if len(query["rtable"]) > 1 or query["returningList"]:
@@ -200,9 +209,7 @@ class InlinePlanner:
         table, pool = stored.table, pushdown.ConstantPool(scope.parameters)
         condition, equalities = pushdown.where(scope, query["jointree"]["quals"])
         changes = pushdown.targets_of(scope, query, table)
-        opaque |= {
-            at for each in plan.references if each.parent == plan.written[0] for at in each.detail.parent_columns
-        }
+        opaque |= self._referenced_columns()
         if any(len(equalities.get(at, ())) != 1 or at in changes for at in table.primary_key):
             raise Untranslatable
         if any(table.columns[at].type in types.FLOATS for at in opaque & changes.keys()):
@@ -212,7 +219,7 @@ class InlinePlanner:
         columns = ", ".join([each.sql if at in tracked else "NULL" for at, each in enumerate(table.columns)])
         assignments = ", ".join([f"{table.columns[at].sql} = {item.sql}" for at, item in changes.items()])
         is_save = len(changes) + len(table.primary_key) == len(table.visible)
-        return InlineUpdate(
+        return BoundUpdate(
             route=pushdown.route(table, equalities, pool, writes=True, changed=list(changes)),
             constants=pool.constants,
             condition=shard_sql(_short(condition)),
@@ -226,9 +233,39 @@ class InlinePlanner:
             tries_one_round=is_save or changes.keys().isdisjoint(opaque | tracked),
         )
 
+    def plan_change(self, indexed: IndexedColumns, is_delete: bool) -> BoundChange:
+        """Takes an UPDATE or a DELETE of one table, if it changes no key, and no action of a foreign key follows."""
+        query = self._query
+        plan = self._plan
+        stored, scope, opaque = self._write_scope(indexed)
+        table = stored.table
+        changes = pushdown.targets_of(scope, query, table)
+        plain = [at for at, index in enumerate(stored.indexes) if _is_plain(index)]
+        if len(query["rtable"]) > 1 or changes.keys() & (opaque | self._referenced_columns() | set(table.primary_key)):
+            raise Untranslatable
+        has_actions = any(key.detail.has_action and key.parent == plan.written[0] for key in plan.references)
+        if is_delete and (has_actions or len(plain) < len(stored.indexes)):
+            raise Untranslatable
+        names = [column.sql for column in table.columns]
+        renamed = ", ".join([f"c{at} AS {name}" for at, name in enumerate(names)])
+        source = f"(SELECT {renamed} FROM {scratch_table(plan.written[0], table)})"
+        new_row = [] if is_delete else [changes[at].sql if at in changes else name for at, name in enumerate(names)]
+        condition = pushdown.where(scope, query["jointree"]["quals"])[0]
+        search = shard_sql(_short(f"SELECT {', '.join(names + new_row)} FROM {source}{condition}"))
+        returning = None
+        if outputs := [scope.translate(target["expr"]).sql for target in query["returningList"] or ()]:
+            returning = BoundSelect(shard_sql(_short(f"SELECT {', '.join(outputs)} FROM {source}")), shard_sql(""))
+        folded = shard_sql(_short(self._folded(scope)))
+        return BoundChange(BoundSelect(search, folded), is_delete, returning, plain, sorted(indexed.sized))
+
+    def _referenced_columns(self) -> set[int]:
+        plan = self._plan
+        return {at for key in plan.references if key.parent == plan.written[0] for at in key.detail.parent_columns}
+
     def _folded(self, scope: Scope) -> str:
         """Lists the calls that PostgreSQL evaluates even if it finds no row."""
-        nodes = tree.walk([self._query[part] for part in ("targetList", "jointree", "havingQual", "rtable")])
+        parts = ("targetList", "jointree", "havingQual", "rtable", "returningList")
+        nodes = tree.walk([self._query[part] for part in parts])
         calls = [each for each in nodes if each[""] in ("FUNCEXPR", "OPEXPR")]
         items = [scope.translate(each) for each in calls if _is_folded(each, self._names)]
         return ", ".join([item.sql for item in items if item.may_fail])

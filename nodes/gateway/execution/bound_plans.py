@@ -1,0 +1,172 @@
+"""Sends the rounds of a bound plan to the shards (nodes/sql/bound/). That needs no worker process.
+
+*Invariant*: a function that returns None has left no writes behind, so PostgreSQL can evaluate the statement instead.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import partial
+
+import msgspec
+
+from nodes.core.txn.gateway.session import DONE
+from nodes.gateway.execution.access import LockingAccess
+from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
+from nodes.gateway.execution.services import Services
+from nodes.gateway.execution.shard_reads import ShardReads
+from nodes.gateway.execution.statements import try_inline
+from nodes.postgres.evaluation import GatherResult
+from nodes.sql.bound.evaluation import NeedsPostgres, PlanRun
+from nodes.sql.bound.searches import SelectRun, search_operators
+from nodes.sql.bound.writes import ChangeRun, InsertRun, UpdateRun
+from nodes.sql.gather import rows
+from nodes.sql.gather.reads import ReadContext
+from nodes.sql.plan import BoundChange, BoundInsert, BoundSelect, BoundStatement, BoundUpdate, GatherStatement
+from nodes.sql.schema import ShardRows
+from nodes.sql.sequences import after
+from nodes.sql.time_budget import length_of
+from nodes.storage.merge import merge
+from txstore.errors import ConstraintViolation, SnapshotTooOld, StoreError, internal_error
+from txstore.protocol.effects import NEXTVAL, Effect
+from txstore.protocol.requests import Result
+
+SAVEPOINT = "bound plan".ljust(64)  # no client can use so long a name
+# A search that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
+MAX_FALLBACKS, RETRY_EVERY = 3, 16
+UNIQUE_VIOLATION = "23505"
+VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")  # classes of SQLSTATEs; "02" is a guard's `expect_rows`
+
+
+async def run_bound_plan(
+    gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
+) -> GatherResult | None:
+    """The caller runs or defers the result's `checks`."""
+    plan = None if bound.is_explained or gathered.page is not None else gathered.plan.bound_plan
+    access = reads.access
+    # In a snapshot, only PostgreSQL tells which rows FOR UPDATE has chosen, and an UPDATE must not lock an unseen key.
+    in_snapshot = reads.searches is not None
+    run: PlanRun | None = None
+    if isinstance(plan, BoundSelect) and not in_snapshot:
+        run = await _search(reads, plan, SelectRun(plan, gathered, context))
+    elif isinstance(plan, BoundInsert) and isinstance(access, LockingAccess):
+        run = await _insert(gateway, reads, access, context, bound, gathered, plan)
+    elif isinstance(plan, BoundUpdate) and not in_snapshot:
+        update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, context))
+        run = None if update is None else await _try_run(reads, update)
+    elif isinstance(plan, BoundChange):
+        context = msgspec.structs.replace(context, at_snapshot=in_snapshot)
+        run = await _search(reads, plan.search, ChangeRun(plan, gathered, context))
+    if run is None:
+        return None
+    result = msgspec.Raw(msgspec.msgpack.encode(as_result(bound, ShardRows(run.result, run.row_count))))
+    return GatherResult(result, run.row_count, checks=run.checks, effects=bound.effects)
+
+
+async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherStatement) -> list[rows.Row] | None:
+    plan = gathered.plan.bound_plan
+    assert isinstance(plan, BoundSelect), "a known read has a bound plan"
+    run = await _search(reads, plan, SelectRun(plan, gathered, context))
+    return None if run is None else run.result
+
+
+async def _search(reads: ShardReads, search: BoundSelect, run: PlanRun) -> PlanRun | None:
+    if (operators := try_inline(0, partial(search_operators, run.gathered.plan, search))) is None:
+        return None
+    is_promising = operators.fallbacks < MAX_FALLBACKS or operators.fallbacks % RETRY_EVERY == 0
+    finished = await _try_run(reads, run) if is_promising else None
+    operators.fallbacks = operators.fallbacks + 1 if finished is None else 0
+    return finished
+
+
+async def _insert(
+    gateway: Services,
+    reads: ShardReads,
+    access: LockingAccess,
+    context: ReadContext,
+    bound: BoundStatement,
+    gathered: GatherStatement,
+    plan: BoundInsert,
+) -> PlanRun | None:
+    await draw(gateway.sequences.source_for(access), context, gathered, reads.deadline, gathered.lock_timeout_ms)
+    bound.effects = drawn_values(gathered)
+    for skips_conflicts in (False, True):  # most rows are new, and looking for conflicts takes a step
+        run = InsertRun(plan, gathered, context, gateway.statements.seed())
+        run.skips_conflicts = skips_conflicts
+        run.preferred_shards = access.preferred_shards
+        run.may_buffer = access.may_buffer
+        try:
+            if await _try_run(reads, run) is None:
+                break
+        except ConstraintViolation:
+            if not gathered.plan.resolves_conflicts:
+                raise
+            reads.start_over()
+            if access.repeatable_ts:  # an index does not tell whether the row of a duplicate is newer than a snapshot
+                break
+        else:
+            access.buffered = access.buffered + run.buffered
+            return run
+    bound.effects = []
+    return None
+
+
+async def _try_run(reads: ShardReads, run: PlanRun) -> PlanRun | None:
+    """PostgreSQL's errors have more details, but it leaves it to the shards to refuse a duplicate."""
+    access = reads.access
+    try:
+        with access.atomic(SAVEPOINT) if isinstance(access, LockingAccess) else nullcontext():
+            rounds = run.rounds()
+            parts = try_inline(length_of(run.gathered.values), partial(next, rounds))
+            while parts:
+                answers = await reads.run(parts, run.is_searching and run.context.at_snapshot)
+                parts = try_inline(0, partial(rounds.send, answers))
+            if parts is None:
+                raise NeedsPostgres("the event loop cannot evaluate it")
+    except StoreError as error:
+        sqlstate = error.info.sqlstate
+        has_ended = isinstance(access, LockingAccess) and access.session.state == DONE
+        # An index may be younger than the snapshot.
+        may_succeed = isinstance(error, (NeedsPostgres, SnapshotTooOld)) or sqlstate.startswith(VALUE_ERRORS)
+        if has_ended or sqlstate == UNIQUE_VIOLATION or not may_succeed:
+            raise
+        reads.start_over()
+        return None
+    reads.row_count += run.scanned_rows
+    return run
+
+
+async def draw(
+    source: SequenceSource, context: ReadContext, gathered: GatherStatement, deadline: int, lock_timeout_ms: int
+) -> None:
+    """Takes the values that an INSERT needs from its sequences, unless an earlier run has `drawn` them."""
+    if gathered.plan.sequences:
+        limited = msgspec.structs.replace(gathered, lock_timeout_ms=lock_timeout_ms)
+        ranges = SequenceRanges(source, limited, deadline, False)
+        await ranges.begin(None, context)
+        gathered.drawn = ranges.starts
+
+
+def drawn_values(gathered: GatherStatement) -> list[Effect]:
+    """Returns the last value that a bound INSERT has taken from each sequence, in the order of its draws."""
+    plan, found = gathered.plan, list[Effect]()
+    draws = plan.bound_plan.draws if isinstance(plan.bound_plan, BoundInsert) else []
+    for at in list(dict.fromkeys(draws[::-1]))[::-1]:
+        sequence, count = plan.sequences[at]
+        found.append(
+            Effect(
+                NEXTVAL,
+                str(sequence.first_id or sequence.id),
+                str(after(sequence, gathered.drawn[at], count).last_value),
+            )
+        )
+    return found
+
+
+def as_result(bound: BoundStatement, returned: ShardRows) -> Result:
+    try:
+        return merge(bound, {0: returned})
+    except StoreError:
+        raise
+    except Exception as error:  # a value that triggers a bug must not crash the node
+        raise internal_error(error) from error

@@ -1,0 +1,54 @@
+"""Remembers which rows a transaction has written, so that its later statements need fewer rounds.
+
+*Invariants*: a row that is not *touched* has no write of the transaction. A row that is *present* exists, and the
+transaction holds at least NX on it. In case of doubt, a row is touched, and not present.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+from nodes.sql.schema import Fragment
+
+MAX_KEYS = 2_000  # beyond this many, each write touches its whole table
+MAX_KEY_BYTES = 200
+
+
+class OwnRows:
+    """The encoded keys of a transaction's rows, by the ids of their tables."""
+
+    def __init__(self) -> None:
+        self._touched: set[tuple[int, bytes]] = set()  # b"" stands for all rows
+        self._present: dict[int, set[bytes]] = {}
+
+    def on_written(self, fragment: Fragment, row_count: int) -> None:
+        keys = _keys_of(fragment) if len(self._touched) < MAX_KEYS else []
+        for table, _ in fragment.tables:
+            self._touched.update([(table, key) for key in keys or [b""]])
+            if not fragment.keeps_rows:
+                self._present.pop(table, None)
+            elif row_count == len(keys):
+                self._present.setdefault(table, set()).update(keys)
+
+    def on_undone(self) -> None:
+        """Call it whenever steps are undone or locks are released."""
+        self._present.clear()
+
+    def may_meet(self, read: Fragment) -> bool:
+        """Returns False if the fragment certainly reads no row that is touched."""
+        keys = _keys_of(read)
+        return not keys or any((table, key) in self._touched for table, _ in read.tables for key in [b"", *keys])
+
+    def cover(self, read: Fragment) -> bool:
+        """Returns whether the fragment reads only rows that are present."""
+        keys = _keys_of(read)
+        return bool(keys) and all(key in self.present_in(table) for table, _ in read.tables for key in keys)
+
+    def present_in(self, table: int) -> Set[bytes]:
+        return self._present.get(table) or frozenset()
+
+
+def _keys_of(fragment: Fragment) -> list[bytes]:
+    """Returns none unless the fragment names each of its rows by a short key."""
+    keys = [lock.key for lock in fragment.locks if not lock.is_intention] if fragment.point else []
+    return keys if all(0 < len(key) <= MAX_KEY_BYTES for key in keys) else []

@@ -1,0 +1,288 @@
+"""Binds the plan of an INSERT, an UPDATE or a DELETE in advance (docs/architecture/8-sql.md).
+
+    InsertRun    compute the rows ──────────────────────────┐
+    UpdateRun    the shard updates the row with this key ───┼── WriteOperators: rows, index entries and checks
+    ChangeRun    search the rows, and compute the new ones ─┘
+
+*Invariant*: a run writes the rows that PostgreSQL would, or raises one of the FALLBACKS, or a shard refuses its step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+
+from nodes.sql import sequences
+from nodes.sql.binding import MAX_KEY_BYTES, KeyRouter
+from nodes.sql.bound import evaluation
+from nodes.sql.bound.evaluation import MAX_RESULT_BYTES, Answers, NeedsPostgres, PlanRun, Rounds, operators_of
+from nodes.sql.bound.searches import SelectRun
+from nodes.sql.gather import changes, indexes, rows
+from nodes.sql.gather.changes import TableDelta, TableWriter
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.reads import FragmentsByShard, ReadContext, by_keys, together
+from nodes.sql.gather.rows import Row
+from nodes.sql.plan import BoundChange, BoundInsert, BoundUpdate, GatherPlan, GatherStatement, ShardSql
+from nodes.sql.schema import Fragment, Lock, TableDef
+from nodes.sql.time_budget import BudgetExceeded, length_of
+from txstore.protocol.requests import Value
+
+MAX_ENTRIES = 500  # that a statement writes together with its rows
+HIDDEN_KEY_CHOICES = 32  # for each row
+
+
+class WriteOperators:
+    """Turns the changed rows of a plan's table into steps and checks. `writers` also has those of its `indexes`."""
+
+    def __init__(self, plan: GatherPlan, bound_plan: BoundInsert | BoundUpdate | BoundChange) -> None:
+        stored = plan.tables[plan.written[0]]
+        self.table = stored.table
+        self.indexes = stored.indexes
+        if not isinstance(bound_plan, BoundInsert):
+            self.indexes = [stored.indexes[at] for at in bound_plan.indexes]
+        self.router = KeyRouter(self.table, bound_plan.route) if isinstance(bound_plan, BoundUpdate) else None
+        self.writers = {table.id: TableWriter(table) for table in [self.table, *self.indexes]}
+        self._sized = bound_plan.sized
+        self._no_entries = {index.id: TableDelta(index) for at in plan.written for index in plan.tables[at].indexes}
+
+    def index_deltas(self, change: TableDelta) -> list[TableDelta]:
+        """Returns those that are not empty. An update has the versions of a row at the same position on both sides."""
+        if max(len(change.added), len(change.removed)) * len(self.writers) > MAX_ENTRIES:
+            raise NeedsPostgres("it writes too many rows")
+        for row in change.added:
+            keys = [row[at].encode() if isinstance(row[at], str) else row[at] for at in self._sized]
+            if length_of(keys) > MAX_KEY_BYTES:
+                raise NeedsPostgres("an index may refuse so long a key")
+        deltas = []
+        for index in self.indexes:
+            old = self._entries(index, change.removed)
+            new = self._entries(index, change.added)
+            if old and new:
+                changed = [at for at in range(len(old)) if old[at] != new[at]]
+                if len(changed) > 1 and indexes.detail_of(index).is_unique:
+                    raise NeedsPostgres("the order of the rows decides whether they conflict")
+                old = [old[at] for at in changed]
+                new = [new[at] for at in changed]
+            if old or new:
+                deltas.append(TableDelta(index, old, new, change.may_exist))
+        return deltas
+
+    def _entries(self, index: TableDef, indexed: list[Row]) -> list[Row]:
+        keys = indexes.detail_of(index).keys
+        return [
+            indexes.entry(index, [row[key.column] for key in keys], rows.key_of(self.table, row)) for row in indexed
+        ]
+
+    def checks(self, context: ReadContext, plan: GatherPlan, change: TableDelta) -> list[ConstraintCheck]:
+        return changes.checks(context, plan, {**self._no_entries, self.table.id: change}) if plan.references else []
+
+
+def write_operators(plan: GatherPlan, bound_plan: BoundInsert | BoundUpdate | BoundChange) -> WriteOperators:
+    return operators_of(bound_plan, partial(WriteOperators, plan, bound_plan))
+
+
+class InsertRun(PlanRun):
+    """Runs an INSERT whose values of sequences have been `drawn`. Hidden keys begin with `seed`."""
+
+    def __init__(self, bound_plan: BoundInsert, gathered: GatherStatement, context: ReadContext, seed: bytes) -> None:
+        super().__init__(gathered, context)
+        self.skips_conflicts = False  # it first looks for the rows that ON CONFLICT DO NOTHING leaves out
+        self.preferred_shards: Collection[str] = ()  # for rows with a hidden key
+        self.may_buffer = False
+        self.buffered: list[tuple[TableWriter, Row]] = []  # the index entries that it has left to the caller
+        self.added: list[Row] = []
+        self._insert = bound_plan
+        self._seed = seed
+        self._operators = write_operators(gathered.plan, bound_plan)
+
+    def rounds(self) -> Rounds:
+        deltas = self.evaluate()
+        if self.skips_conflicts:
+            lookups = [self._conflict_reads(delta) for delta in deltas]
+            parts = together(lookups)
+            self._drop_conflicts(deltas, lookups, (yield parts) if parts else {})
+        for step in self.steps(deltas):  # noqa: UP028  (a list cannot take the answers)
+            yield step
+        yield {}
+
+    def evaluate(self) -> list[TableDelta]:
+        """Returns the new rows, and then their entries in each index, in the same order."""
+        table = self._operators.table
+        width = len(table.columns)
+        computed = self._valid_rows()
+        change = TableDelta(table, [], [row[:width] for row in computed], self.gathered.plan.resolves_conflicts)
+        if table.has_hidden_key:
+            self._assign_hidden_keys(change.added)
+        self.result = [row[width:] for row in computed if len(row) > width]
+        deltas = [change, *self._operators.index_deltas(change)]
+        for delta in deltas if len(computed) > 1 else []:
+            if len({rows.key_of(delta.table, row) for row in delta.added}) < len(computed):
+                raise NeedsPostgres("the rows conflict with each other")
+        return deltas
+
+    def steps(self, deltas: list[TableDelta]) -> list[FragmentsByShard]:
+        """Returns the steps that write what `evaluate` has returned, and sets the `checks`."""
+        writers = self._operators.writers
+        self.added = deltas[0].added
+        self.row_count = len(self.added)
+        self.checks = self._operators.checks(self.context, self.gathered.plan, deltas[0])
+        due = deltas[:1]
+        for delta in deltas[1:]:
+            if self.may_buffer and not indexes.detail_of(delta.table).is_unique:
+                self.buffered += [(writers[delta.table.id], entry) for entry in delta.added]
+            else:
+                due.append(delta)
+        return changes.steps(self.context, due, writers)
+
+    def _valid_rows(self) -> list[Row]:
+        insert = self._insert
+        values = evaluation.stored_values(self.gathered, insert.arrays)
+        parameters = list(values)
+        runs = len(values[insert.arrays[0]]) if insert.arrays else 1
+        width = len(insert.draws)
+        drawn = _drawn_values(self.gathered, insert.draws * runs)
+        valid: list[Row] = []
+        for run in range(runs):
+            for at in insert.arrays:
+                values[at] = parameters[at][run]
+            valid += evaluation.query(insert.query, values + drawn[run * width : (run + 1) * width])
+        if len(valid) < runs * insert.count:
+            raise NeedsPostgres("a row violates a constraint")
+        if runs > 1 and sum(map(length_of, valid)) > MAX_RESULT_BYTES:
+            raise BudgetExceeded
+        return valid
+
+    def _assign_hidden_keys(self, added: list[Row]) -> None:
+        """Any rising keys will do, so it takes those that add no shard to the commit."""
+        writer = self._operators.writers[self._operators.table.id]
+        for at, row in enumerate(added):
+            for number in range(at * HIDDEN_KEY_CHOICES, (at + 1) * HIDDEN_KEY_CHOICES):
+                row[writer.table.primary_key[0]] = self._seed + number.to_bytes(3, "big")
+                if not self.preferred_shards or writer.shard_of(row, self.context.shards) in self.preferred_shards:
+                    break
+
+    def _conflict_reads(self, delta: TableDelta) -> FragmentsByShard:
+        table = delta.table
+        may_conflict = indexes.detail_of(table).is_unique if table.is_stored_index else not table.has_hidden_key
+        keys = [rows.key_of(table, row) for row in delta.added] if may_conflict else []
+        context = ReadContext(self.context.statement, self.context.shards, writes=True, row_mode="NX")
+        return by_keys(context, table, keys, table.primary_key)
+
+    def _drop_conflicts(self, deltas: list[TableDelta], lookups: list[FragmentsByShard], answers: Answers) -> None:
+        """Leaves out each row of which a lookup has found a key. The new rows have no key in common."""
+        remaining = {shard: iter(results) for shard, results in answers.items()}
+        kept = list(range(len(deltas[0].added)))
+        for delta, lookup in zip(deltas, lookups, strict=True):
+            packed = [next(remaining[shard]).rows[0][1] for shard, fragments in lookup.items() for _ in fragments]
+            taken = {rows.key_of(delta.table, row) for row in rows.unpack(delta.table, packed)}
+            kept = [at for at in kept if rows.key_of(delta.table, delta.added[at]) not in taken]
+        for delta in deltas:
+            delta.added = [delta.added[at] for at in kept]
+        if self.result:
+            self.result = [self.result[at] for at in kept]
+
+
+def _drawn_values(gathered: GatherStatement, draws: list[int]) -> list[Value]:
+    states, values = list(gathered.drawn), []
+    for at in draws:
+        sequence, before = gathered.plan.sequences[at][0], states[at]
+        states[at], limits = sequences.after(sequence, before, 1), sequences.definition_of(sequence)
+        if states[at] == before or not limits.min_value <= before.last_value <= limits.max_value:
+            raise NeedsPostgres("the sequence has reached its limit")
+        values.append(states[at].last_value)
+    return values
+
+
+class ChangeRun(PlanRun):
+    """Runs an UPDATE or a DELETE that searches its rows. The shards test NOT NULL and CHECK."""
+
+    def __init__(self, bound_plan: BoundChange, gathered: GatherStatement, context: ReadContext) -> None:
+        super().__init__(gathered, context)
+        self._change = bound_plan
+
+    def rounds(self) -> Rounds:
+        plan = self.gathered.plan
+        operators = write_operators(plan, self._change)
+        search = SelectRun(self._change.search, self.gathered, self.context)
+        searching = search.rounds()
+        self.is_searching = True
+        parts = next(searching)
+        while parts:
+            parts = searching.send((yield parts))
+        self.is_searching = False
+        self.scanned_rows = search.scanned_rows
+        self.row_count = search.row_count
+        width = len(operators.table.columns)
+        change = TableDelta(operators.table, [row[:width] for row in search.result])
+        if not self._change.is_delete:
+            change.added = [row[width:] for row in search.result]
+        if (returning := self._change.returning) is not None:
+            values = evaluation.stored_values(self.gathered)
+            self.result = evaluation.select(plan, returning, values, {plan.written[0]: change.added or change.removed})
+        deltas = [change, *operators.index_deltas(change)]
+        self.checks = operators.checks(self.context, plan, change)
+        for step in changes.steps(self.context, deltas, operators.writers):  # noqa: UP028
+            yield step
+        yield {}
+
+
+class UpdateRun(PlanRun):
+    """Runs an UPDATE by key. Its fragments all run on the row's `shard`, under the lock of the UPDATE."""
+
+    def __init__(self, bound_plan: BoundUpdate, gathered: GatherStatement, context: ReadContext) -> None:
+        super().__init__(gathered, context)
+        self._update = bound_plan
+        self._operators = write_operators(gathered.plan, bound_plan)
+        self._values = evaluation.stored_values(gathered)
+        evaluation.check_folded(bound_plan.folded, self._values)
+        router = self._operators.router
+        assert router is not None, "an UPDATE by key has a route"
+        ((shard, locks),) = router.targets(self._values + bound_plan.constants, context.shards).items()
+        self._locks: list[Lock] = locks
+        self.shard = f"s{shard}"
+
+    def rounds(self) -> Rounds:
+        """The first step fails if an opaque column changes. Only changed entries of indexes cause a second one."""
+        update = self._update
+        operators = self._operators
+        old = self._fragment(ShardSql(f"SELECT {update.tracked} FROM {operators.table.physical}"), ShardSql())
+        new = self._fragment(update.update, ShardSql(f" RETURNING {update.tracked}"), writes=True)
+        answers = yield {self.shard: [*self._refuse_if(update.opaque_changes), old, new]}
+        change = TableDelta(operators.table, answers[self.shard][-2].rows, answers[self.shard][-1].rows)
+        if sum(map(length_of, change.removed + change.added)) > MAX_RESULT_BYTES:
+            raise BudgetExceeded
+        self.row_count = len(change.added)
+        self.checks = operators.checks(self.context, self.gathered.plan, change)
+        for step in changes.steps(self.context, operators.index_deltas(change), operators.writers):  # noqa: UP028
+            yield step
+        yield {}
+
+    def if_only_row_changes(self, expect_rows: int) -> list[Fragment]:
+        """These fail if an index or a foreign key is affected. The last one is the UPDATE."""
+        update = self._fragment(self._update.update, ShardSql(), writes=True)
+        update.expect_rows = expect_rows
+        return [*self._refuse_if(self._update.indexed_changes), update]
+
+    def _refuse_if(self, test: ShardSql) -> list[Fragment]:
+        if not test.current:
+            return []
+        head = ShardSql(f"SELECT 1 FROM {self._operators.table.physical}")
+        guard = self._fragment(head, ShardSql(f" AND {test.current}", values=test.values))
+        guard.expect_rows = 0
+        return [guard]
+
+    def _fragment(self, head: ShardSql, tail: ShardSql, writes: bool = False) -> Fragment:
+        table, where, start = self._operators.table, self._update.condition, len(head.current)
+        return Fragment(
+            self.context.statement,
+            head.current + where.current + tail.current,
+            self._values[: max(head.values, where.values, tail.values)],
+            [(table.id, table.version)],
+            self._locks,
+            writes,
+            point=True,
+            condition=(start, start + len(where.current)),
+            absent=self.gathered.absent,
+            grants=self.gathered.grants if writes else [],
+            keeps_rows=True,
+        )
