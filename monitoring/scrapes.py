@@ -6,6 +6,7 @@
 *Invariant*: the time between two scrapes comes from the uptime of a node, so a wall clock that jumps changes no rate.
 """
 
+from functools import lru_cache
 import zlib
 from collections.abc import Sequence
 
@@ -33,7 +34,13 @@ def save(samples: Sequence[Sample]) -> Scrape:
 
 def samples_of(scrape: Scrape) -> list[Sample]:
     """Returns the samples of a stored scrape."""
-    return _decode(zlib.decompress(scrape.data))
+    return _unpacked(bytes(scrape.data))
+
+
+@lru_cache(maxsize=2)
+def _unpacked(data: bytes) -> list[Sample]:
+    """Each window needs the newest scrape and one more. Nobody changes the list."""
+    return _decode(zlib.decompress(data))
 
 
 def window(seconds: float, samples: Sequence[Sample] | None = None) -> Window:

@@ -4,8 +4,12 @@
 - A run is recorded atomically and once, however often its message is delivered.
 - States follow the order in which facts were gathered. A superseded run changes them only with a conclusive failure.
 - Pruning is idempotent, and never deletes the event of a self-check's anomaly.
+
+Three runs come each second. So their queries are SQL, because the ORM takes longer to build one than SQLite to run it.
 """
 
+from typing import Any
+from django.db import connection
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
@@ -47,13 +51,17 @@ def last_results(checks: list[str]) -> dict[str, CheckResult]:
 
 def last_id(check: str) -> int:
     """Returns the value for `CheckRun.after`."""
-    last = last_results([check]).get(check)
-    return last.pk if last else 0
+    return int(_value_of("SELECT max(id) FROM monitoring_checkresult WHERE check_name = %s", check) or 0)
+
+
+def _value_of(sql: str, *params: Any) -> Any:
+    with connection.cursor() as cursor:
+        return cursor.execute(sql, params).fetchone()[0]
 
 
 def load_states(check: str) -> dict[str, states.SubjectState]:
     """Returns the state of each subject of a check."""
-    rows = CheckState.objects.filter(check_name=check).order_by("subject")
+    rows = CheckState.objects.raw("SELECT * FROM monitoring_checkstate WHERE check_name = %s ORDER BY subject", [check])
     return {row.subject: _from_row(row) for row in rows}
 
 
@@ -75,20 +83,29 @@ def record(
     """Stores a run's samples (at least one), updates the states, and returns the saved events. With `is_partial`,
     subjects without a sample keep their state."""
     with transaction.atomic():
+        is_superseded = last_id(run.check) > run.after and _is_superseded(run)
         if not _save_result(run, samples):
             return []
         before = load_states(run.check)  # no other run can change them now, because SQLite has one writer
-        if _is_superseded(run):
+        if is_superseded:
             samples, is_partial = [sample for sample in samples if sample.conclusive and sample.state == FAIL], True
         after, changes = states.apply_samples(before, samples, run.at, consecutive)
         after = before | after if is_partial else after
         _save_states(run.check, before, after)
-        lifecycle.update(run.check, after, run.at)
+        if not (_is_calm(before) and _is_calm(after)):
+            lifecycle.update(run.check, after, run.at)
         return [_save_event(run, change) for change in changes]
+
+
+def _is_calm(subject_states: dict[str, states.SubjectState]) -> bool:
+    """Returns whether these states have left no alert open."""
+    return bool(subject_states) and all({each.state, *each.recent} == {OK} for each in subject_states.values())
 
 
 def _save_result(run: CheckRun, samples: Sequence[CheckSample]) -> bool:
     """Returns False if this run was already stored."""
+    if _value_of("SELECT count(*) FROM monitoring_checkresult WHERE run = %s", run.id):
+        return False
     worst = max(samples, key=lambda sample: SEVERITY[sample.state])
     found = {
         "check_name": run.check,
@@ -98,7 +115,8 @@ def _save_result(run: CheckRun, samples: Sequence[CheckSample]) -> bool:
         "message": worst.message,
         "samples": [_as_json(sample) for sample in samples if sample.state != OK],
     }
-    return CheckResult.objects.get_or_create(run=run.id, defaults=found)[1]
+    CheckResult.objects.create(run=run.id, **found)
+    return True
 
 
 def _as_json(sample: CheckSample) -> dict[str, object]:

@@ -23,11 +23,12 @@ from nodes.sql import routines, text, tree
 from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, certain_draws, uses_index, without_ddl
+from nodes.sql.gather.scans import scan_by_keys
 from nodes.sql.normalize import normalized
 from nodes.sql.outline import outline
 from nodes.sql.plan import BLOCK, CALL, RESTORE, GatherPlan, IndexedTable, InsertPlan, Plan, SearchPlan
 from nodes.sql.prepare import PlanKey
-from nodes.sql.pushdown.expressions import Untranslatable
+from nodes.sql.pushdown.expressions import Scope, Untranslatable
 from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
 from nodes.sql.schema import (
     BYTEA,
@@ -209,6 +210,9 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
     GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
     gathered.sequences = _certain_draws(database, query)
+    if len(targets) == 1 and targets[0].kind == TABLE and not plan.is_explained:
+        scope = Scope(database, targets[0], len(plan.parameters))
+        gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
     ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
     used = [*filter(None, map(database.entry_of, sorted(ids))), *[each.table for each in gathered.tables]]
     used += [each for each, _ in gathered.sequences]

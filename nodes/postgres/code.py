@@ -80,6 +80,8 @@ class Footprint(msgspec.Struct, array_like=True, frozen=True):
     written: list[str]
     sequences: list[str]
     exact_keys: set[str]  # see `Discovery`
+    draws: dict[int, int] = {}  # the values for each own row, by the id of the sequence, if its code has read no rows
+    is_steady: bool = False  # the execution before had the same `draws`
 
 
 class Discovery(msgspec.Struct, array_like=True):
@@ -161,7 +163,7 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
 
 
 def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Footprint) -> EvaluateGathered:
-    """Extends the task of a first run, which has no rows."""
+    """Extends the task of a first run."""
     known, plan = database.entries, work.gathered.plan
     names = [*[plan.tables[at].table.name for at in plan.written], *footprint.written]
     planner = NestedPlanner(plan, known, database.entry_of, database)
@@ -173,7 +175,8 @@ def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Fo
     gathered = replace(work.gathered, plan=plan, entries=list(dict.fromkeys(work.gathered.entries + used)))
     fraction = xxhash.xxh3_64_intdigest(work.seed) / 2**64
     starts = [SequenceState(sequences.arbitrary_value(each, fraction), False) for each in drawn]
-    return replace(work, gathered=gathered, rows=[[] for _ in plan.tables], seq_states=work.seq_states + starts)
+    own_rows = work.rows + [[] for _ in plan.tables[len(work.rows) :]]
+    return replace(work, gathered=gathered, rows=own_rows, seq_states=work.seq_states + starts)
 
 
 class _Run(Evaluation):

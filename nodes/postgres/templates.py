@@ -60,7 +60,8 @@ class _Candidate(NamedTuple):
 
 def make_template(database: EmbeddedDatabase, key: PlanKey, own: Plan) -> Plan | None:
     """`own` is the statement's own plan. Raises StoreError if PostgreSQL refuses the text with parameters."""
-    if own.is_explained or not own.is_reusable or own.catalog >= 0 or not own.entries:
+    fires_triggers = own.kind in ("insert", "update", "delete") and own.gathered is not None and own.gathered.runs_code
+    if own.is_explained or not own.is_reusable or (own.catalog >= 0 and not fires_triggers) or not own.entries:
         return None
     split, query = _read(database, key)
     if with_arrays := SplitText(key[0]).with_lists_as_arrays():

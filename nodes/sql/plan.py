@@ -276,6 +276,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
     notifies: bool = False
     runs_code: bool = False  # its runs fill in the rest (nodes/postgres/code.py)
+    own_scan: Scan | None = None  # the rows that a statement with code changes, if it names their keys
     draws_per_row: list[int] = []  # from each of the `sequences`, if it inserts all rows of one function
 
     def sequences_for(self, row_count: int) -> list[tuple[TableDef, int]]:

@@ -4,6 +4,9 @@
                         ^                                  │
                         └────── if there are new rows ─────┘
 
+A write by key that has run before begins with its own rows. If its triggers have read no rows, and twice drawn the
+same number of values, it also takes these values first. So a write with an audit trigger takes one run.
+
 *Invariant*: only a run counts that had every row which its statements could have found. All reads belong to the
 transaction, so the statement is serializable like any other. That run has no row that SKIP LOCKED only peeked at.
 """
@@ -22,18 +25,19 @@ from nodes.gateway.execution.access import NO_OP, LockingAccess
 from nodes.gateway.execution.effects import extended
 from nodes.gateway.execution.gathering import MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
 from nodes.gateway.execution.shard_reads import Fetched
-from nodes.postgres.code import CodeResult, Discovery, EvaluateCode
+from nodes.postgres.code import CodeResult, Discovery, EvaluateCode, Footprint
 from nodes.postgres.evaluation import EvaluateGathered, GatherResult
 from nodes.postgres.locking import ACCESS_SHARE, TableLockRequest
 from nodes.postgres.replay import Replayed
 from nodes.postgres.spilled import EvaluateSpilled
+from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
-from nodes.sql.interruptions import SelectWrites
+from nodes.sql.interruptions import SelectWrites, missing_lock
 from nodes.sql.plan import BLOCK, TriggerEvent
 from nodes.sql.schema import NOWAIT, SKIP_LOCKED, RowLocks
 from txstore.errors import LockNotAvailable, TooLarge
-from txstore.protocol.effects import DEFERS, NEXTVAL, NOTIFY, SETVAL, WROTE_ROWS, Effect
+from txstore.protocol.effects import DEFERS, LOCK, NEXTVAL, NOTIFY, SETVAL, WROTE_ROWS, XACT_LOCK, Effect
 from txstore.protocol.requests import MAX_TIMEOUT_MS, NOTICES
 from txstore.protocol.roles import ADMIN
 
@@ -41,6 +45,7 @@ FIRST_TIMEOUT_MS = 1_000
 TIMEOUT_GROWTH = 64
 MAX_NARROW_RUNS = 16  # that find new rows; later ones read whole tables
 MAX_FOOTPRINTS = 2_000
+MAX_ANTICIPATED_BYTES = 256 << 10
 SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more than its LIMIT
 
 
@@ -66,23 +71,28 @@ class CodeExecutor(SpillingExecutor):
         self._wanted: dict[int, int] = {}  # how many more rows SKIP LOCKED wants, if it has not peeked at all
         self._searched: set[int] = set()  # the tables that any run has scanned
         self._may_catch_lock_errors = False
+        self._scan_count = 0  # of all runs
+        self._has_guessed = False  # it has taken values of sequences before its first run
 
     async def _run_at_any_size(self) -> GatherResult:
         try:
             work = self._work(True, self._bound.is_explained, b"")
             has_files, key, footprints = False, self._footprint_key(), self._gateway.footprints
-            self._discovery.footprint = footprints.get(key)
+            self._discovery.footprint = footprint = footprints.get(key)
+            if footprint is not None:
+                await self._anticipate(footprint)
             while True:
                 run = await self._run_once(work)
                 has_files = has_files or run.found.spooled_pages > 0
                 if not await self._needs_another(run):
                     if work.spool is not None and not has_files:
                         self._spools.pop()
-                    if key and run.footprint is not None and run.found.error is None:
-                        footprints[key] = run.footprint
+                    found = await self._finish(run)
+                    if key and run.footprint is not None:
+                        footprints[key] = self._with_draws(run.footprint, footprint, found)
                         if len(footprints) > MAX_FOOTPRINTS:
                             del footprints[next(iter(footprints))]
-                    return await self._finish(run)
+                    return found
         except LockNotAvailable:
             if self._may_catch_lock_errors and self._reads.searches is not None:
                 # Only a scan that locks can pass the error to its own statement.
@@ -93,10 +103,48 @@ class CodeExecutor(SpillingExecutor):
             if self._is_spilled:
                 self._gateway.spool.delete(self._directory)
 
+    async def _anticipate(self, footprint: Footprint) -> None:
+        """Only a statement that has succeeded in this catalog has a footprint, so its role may lock these rows."""
+        row_count = 1
+        if (scan := self._plan.own_scan) is not None:
+            self._plan = replace(self._plan, scans=[scan])
+            self._note_row_marks()
+            fetched = await self._try_fetch([await self._read_plan(0, {})])
+            if fetched is None or fetched[0].size > MAX_ANTICIPATED_BYTES:
+                return
+            self._rows[scan.table].update(dict.fromkeys(fetched[0].packed))
+            row_count = sum([batch.found for batch in fetched[0].batches])
+        if not footprint.is_steady or not footprint.draws or not row_count:
+            return
+        await self._lock_marked(GatherResult(), self._rows)  # values rise in the order of the locks
+        planned = [sequence.id for sequence, _ in self._plan.sequences]
+        entries = [self._gateway.catalog.table_of(id) for id in footprint.draws if id not in planned]
+        expected = [(without_ddl(entry), -1) for entry in entries if entry is not None]
+        self._plan = self._gathered.plan = replace(self._plan, sequences=self._plan.sequences + expected)
+        self._gathered.entries = self._gathered.entries + [(it.name, it.id, it.version) for it, _ in expected]
+        self._has_guessed = True
+        with self._inherit_priority():
+            ranges = await self._sequence_ranges()
+            await ranges.take_expected({id: count * row_count for id, count in footprint.draws.items()})
+
+    def _with_draws(self, footprint: Footprint, before: Footprint | None, found: GatherResult) -> Footprint:
+        """Code that reads rows or takes locks must draw its values after that."""
+        has_own_scan = self._plan.own_scan is not None
+        takes_locks = self._discovery.table_locks or any(effect.kind in (LOCK, XACT_LOCK) for effect in found.effects)
+        if self._scan_count > has_own_scan or takes_locks or self._bound.kind not in ("insert", "update", "delete"):
+            return footprint
+        row_count = found.row_count if has_own_scan else 1
+        if not row_count:
+            return before or footprint
+        draws = {id: count // row_count for id, (_, _, count) in (self._bound.drawn or {}).items()}
+        return replace(footprint, draws=draws, is_steady=before is not None and before.draws == draws)
+
     def _footprint_key(self) -> bytes:
         """Is the same for statements that differ only in their values, or empty if no footprint would help."""
         bound, gathered, access = self._bound, self._gathered, self._reads.access
-        if bound.reads_only or gathered.unused or not isinstance(access, LockingAccess) or access.catalog is not None:
+        if bound.reads_only or gathered.unused or not isinstance(access, LockingAccess):
+            return b""
+        if access.catalog is not None or access.sequences:
             return b""
         triggers = sorted({each.trigger for each in self._discovery.events})
         parts = [bound.text, self._gateway.catalog.version, self._plan.context, gathered.entries, triggers]
@@ -120,6 +168,7 @@ class CodeExecutor(SpillingExecutor):
         if (run.plan.sequences, run.plan.sets_sequences) != (self._plan.sequences, self._plan.sets_sequences):
             self._gathered.unused, self._ranges = {**(self._gathered.unused or {}), **ranges.blocks()}, None
         self._plan = self._gathered.plan = run.plan
+        self._scan_count += len(run.plan.scans)
         self._gathered.entries, self._discovery = run.entries, run.discovery
         self._reads.rely_on([(id, version) for _, id, version in run.entries])
         if task.discovery.footprint is not None and run.is_complete:  # the worker may have added sequences
@@ -197,6 +246,8 @@ class CodeExecutor(SpillingExecutor):
             found.error.detail[NOTICES] = run.notices
         with self._inherit_priority():
             ranges = await self._sequence_ranges()
+            if self._has_guessed and missing_lock(found.error) is None:  # the run after that lock takes them
+                await ranges.give_back_unused(found.seq_states)
             self._bound.drawn = ranges.blocks()
             await self._conclude(found, ranges)
         await self._write(found)

@@ -98,6 +98,9 @@ class SequenceAllocator:
         if await self._commit(sequence, update, deadline, lock_timeout_ms) is None:
             raise StalePlan(0)
 
+    async def give_back(self, sequence: TableDef, taken: SequenceState, used: SequenceState, deadline: int) -> None:
+        await self._commit(sequence, sequences.update_to_return(taken, used), deadline, 0)
+
     def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
         key = sequence.id, sequence.version, lock_timeout_ms
         waiters, self._waiting[key] = self._waiting[key], []
@@ -162,7 +165,7 @@ class SequenceAllocator:
             del attempts.running[txn], self._running[attempt]
             if isinstance(outcome, Committed):
                 return sequences.from_row(outcome.rows[shard][1].rows[0])
-            if isinstance(outcome, Aborted) and outcome.refusal.cause == STALE:
+            if not update.is_repeatable or (isinstance(outcome, Aborted) and outcome.refusal.cause == STALE):
                 return None
             if isinstance(outcome, Aborted) and outcome.refusal.error is not None and outcome.refusal.cause == FAILED:
                 raise StoreError.of(outcome.refusal.error)
@@ -286,6 +289,23 @@ class SequenceRanges:
             if (used := sequences.distance(sequence, self.starts[at], end)) > counts[at]:
                 await self._take(at, used)
         return counts != self._counts
+
+    async def take_expected(self, counts: dict[int, int]) -> None:
+        """Takes this many values from the sequences with these ids, before a run has shown that it needs them."""
+        for at, (sequence, _) in enumerate(self._plan.sequences):
+            if counts.get(sequence.id, 0) > self._counts[at]:
+                await self._take(at, counts[sequence.id])
+
+    async def give_back_unused(self, ends: list[SequenceState | None]) -> None:
+        """Makes sure that a wrong guess of `take_expected` leaves no gap, unless others draw at the same time."""
+        assert isinstance(self._source, SequenceAllocator), "a transaction with schema changes does not guess"
+        for at, ((sequence, count), end) in enumerate(zip(self._plan.sequences, ends, strict=False)):
+            start = self.starts[at]
+            used = 0 if end is None else sequences.distance(sequence, start, end)
+            if count and used < self._counts[at] and not self._plan.sets_sequences:
+                taken = after(sequence, start, self._counts[at])
+                self._counts[at] = used
+                await self._source.give_back(sequence, taken, after(sequence, start, used), self._deadline)
 
     async def store_setval(self, ends: list[SequenceState | None]) -> None:
         """Stores what `setval` has done, even if its statement has failed afterwards."""

@@ -215,13 +215,9 @@ class ScanCollector:
     def _add_filter(self, scan: Scan, scope: expressions.Scope, part: Node) -> None:
         """A condition that can fail stays with PostgreSQL, which may never evaluate it."""
         item = scope.translate(part)
-        equality = scope.equality(part)
+        equality = scope.equality(part)  # `_add_parameter` takes a list in a parameter
         if equality and not equality[0].may_fail and not any(value.is_list for value in equality[1]):
-            one, values = equality
-            constants = [value.constant for value in values if value.constant is not expressions.NOT_CONSTANT]
-            computed = ", ".join([value.sql for value in values if value.constant is expressions.NOT_CONSTANT])
-            sql = expressions.shard_sql(computed) if computed else None
-            scan.equal.append(EqualityFilter(one.compared, one.type, one.column, constants, sql))
+            scan.equal.append(_equality_filter(*equality))
         if part[""] == "OPEXPR" and (operator := self.names.operator(part["opno"])) in _COMMUTED:
             left, right = map(scope.translate, part["args"])
             if left.uses_row != right.uses_row:
@@ -491,3 +487,34 @@ def _bind_params(
 ) -> dict[str, ColumnSource]:
     added = dict(zip(map(str, tree.numbers(ids)), origins, strict=False))
     return {id: origin for id, origin in {**params, **added}.items() if origin is not None}
+
+
+def scan_by_keys(query: Node, table: TableDef, position: int, scope: expressions.Scope) -> Scan | None:
+    """Returns the scan of an UPDATE or a DELETE from its typed tree, if its whole WHERE only names primary keys. Unlike
+    PostgreSQL's planner, this calls no function."""
+    kind = KINDS.get(query["commandType"])
+    if kind not in ("update", "delete") or len(query["rtable"]) > 1 or query["cteList"]:
+        return None
+    scan = Scan(position, writes=True, row_mode="NX" if kind == "update" else "")
+    try:
+        equalities = [scope.equality(part) for part in expressions.conjuncts(query["jointree"]["quals"])]
+        for operand, values in filter(None, equalities):
+            if values and all(
+                value.is_source and types.family(value.type) == types.family(operand.type) for value in values
+            ):
+                scan.equal.append(_equality_filter(operand, values))
+    except expressions.Untranslatable:
+        return None
+    names_keys = sorted([equal.column for equal in scan.equal]) == sorted(table.primary_key)
+    return scan if names_keys and len(scan.equal) == len(equalities) else None
+
+
+def _equality_filter(operand: expressions.TypedExpr, values: list[expressions.TypedExpr]) -> EqualityFilter:
+    equal = EqualityFilter(operand.compared, operand.type, operand.column)
+    if values and values[0].is_list:
+        equal.array = values[0].parameter
+        return equal
+    equal.constants = [value.constant for value in values if value.constant is not expressions.NOT_CONSTANT]
+    if computed := [value.sql for value in values if value.constant is expressions.NOT_CONSTANT]:
+        equal.computed = expressions.shard_sql(", ".join(computed))
+    return equal

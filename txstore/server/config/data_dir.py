@@ -515,16 +515,18 @@ def private_files() -> Iterator[None]:
         os.umask(before)
 
 
-def write_atomically(path: Path, text: str) -> None:
-    """Writes a file atomically and durably, with mode 0600."""
+def write_atomically(path: Path, text: str, is_durable: bool = True) -> None:
+    """Writes a file atomically, with mode 0600. Unless it `is_durable`, a power cut may lose or damage it."""
     temporary = path.with_name(f"{path.name}.new")
     temporary.unlink(missing_ok=True)
     with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(text)
         file.flush()
-        os.fsync(file.fileno())
+        if is_durable:
+            os.fsync(file.fileno())
     temporary.rename(path)
-    sync(path.parent)
+    if is_durable:
+        sync(path.parent)
 
 
 def write_if_changed(path: Path, text: str) -> None:

@@ -35,7 +35,9 @@ class Channel(filesystem.Channel):
     def _put(self, queue: str, payload: Any, **_: Any) -> None:
         folder = Path(self.data_folder_out)
         self._evict_oldest(folder)
-        write_atomically(folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg", _with_checksum(dumps(payload)))
+        is_lasting = not payload.get("headers", {}).get("expires")  # a check expires before its host has restarted
+        path = folder / f"{time.time_ns():020d}_{uuid.uuid4()}.{queue}.msg"
+        write_atomically(path, _with_checksum(dumps(payload)), is_durable=is_lasting)
 
     def _get(self, queue: str) -> Any:
         folder = Path(self.data_folder_in)

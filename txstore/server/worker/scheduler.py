@@ -4,6 +4,7 @@ Celery caches the wall time at which each task is due. This scheduler recomputes
 task would run until a clock that was set back had caught up.
 """
 
+from datetime import timedelta
 import fcntl
 import logging
 import os
@@ -25,6 +26,7 @@ from txstore.server.launcher.database import wait_until_migrated
 
 CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
 POLL_S = 1.0  # the least time between two questions whether the schedule has changed
+MAX_ALIGNED = timedelta(minutes=1)
 STANDBY_S, RETRY_S = 0.1, 60.0
 
 logger = logging.getLogger(__name__)
@@ -45,8 +47,15 @@ def _stop_on_signals(sender: Service, **_: Any) -> None:
 
 class Entry(ModelEntry):
     def is_due(self) -> Any:
-        """Treats a last run in the future as now, because the clock has been set back."""
+        """Treats a last run in the future as now, because the clock has been set back.
+
+        Short intervals count from their multiples on the clock. Otherwise the checks would drift apart, and each would
+        ask the cluster by itself (monitoring/collect.py)."""
         self.last_run_at = min(self.last_run_at, self._default_now())
+        interval = getattr(self.schedule, "run_every", None)
+        if interval and interval <= MAX_ALIGNED:
+            midnight = self.last_run_at.replace(hour=0, minute=0, second=0, microsecond=0)
+            self.last_run_at -= (self.last_run_at - midnight) % interval
         try:
             return super().is_due()
         except StoreError:  # a task that runs once could not be switched off
@@ -75,6 +84,10 @@ class Scheduler(DatabaseScheduler):
             return False
         self._next_poll_at = time.monotonic() + POLL_S
         return bool(super().schedule_changed())
+
+    def adjust(self, n: float | None, drift: float = 0.0) -> float | None:
+        """Celery would wake up 10 ms before each task, and spin until it is due."""
+        return n
 
     def setup_schedule(self) -> None:
         wait_until_migrated()
