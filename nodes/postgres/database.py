@@ -182,7 +182,7 @@ class EmbeddedDatabase:
             self.connection.run(listing)
             self._listing = listing
         if entries.has_code:
-            self.connection.routines = {each.short_name for each in entries.by_name.values() if each.kind in ROUTINES}
+            self.connection.routines = entries.routine_names
             self.connection.watch()
         self._note_missing_extensions()
         stale = self._stale_names()

@@ -14,7 +14,7 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.ddl.scripts import with_loadable_script
 from nodes.sql.privileges import Roles, past_catalog
-from nodes.sql.schema import SHARED_KINDS, CatalogLayer, Change, DatabaseDef, Locale, TableDef
+from nodes.sql.schema import SHARED_KINDS, CatalogLayer, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
@@ -38,7 +38,7 @@ class DatabaseCatalog:
             self.entries.remove(name)
             self.revision = object()
         for name, table in tables.items():
-            if (old := self._stored.get(name)) is not table and old != table:  # a layer is decoded again and again
+            if (old := self._stored.get(name)) is not table and old != table:  # a layer may have been decoded again
                 self.entries.put(with_loadable_script(table))
                 self.revision = object()
         self._stored = tables
@@ -52,6 +52,7 @@ class Catalogs:
         self._version = 0
         self._committed: dict[str, dict[str, TableDef]] = {}  # by namespace and name
         self._catalogs: dict[str, DatabaseCatalog] = {}
+        self._decoded: dict[bytes, tuple[str, TableDef]] = {}  # the entries of the last layer, with their groups
 
     def is_current(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> bool:
         return self._source == (evaluator, catalog_ts, is_for_tools, evaluator.catalog_version)
@@ -91,10 +92,17 @@ class Catalogs:
         return Catalog(self._version, map(with_loadable_script, entries))
 
     def _with_layer(self, groups: list[str], layer: CatalogLayer) -> dict[str, TableDef]:
-        change = msgspec.msgpack.decode(layer.change, type=Change) if layer.version else Change(0)
-        changed = set(change.ids)
+        if layer.entries:
+            self._decoded = {encoded: self._decoded.get(encoded) or _decode(encoded) for encoded in layer.entries}
+        own = [entry for group, entry in self._decoded.values() if group in groups] if layer.entries else []
+        changed = {*layer.dropped, *[entry.id for entry in own]}
         kept = [each for group in groups for each in self._committed.get(group, {}).values() if each.id not in changed]
-        return {each.name: each for each in [*kept, *[each for each in change.put if _group_of(each) in groups]]}
+        return {each.name: each for each in kept + own}
+
+
+def _decode(encoded: bytes) -> tuple[str, TableDef]:
+    entry = msgspec.msgpack.decode(encoded, type=TableDef)
+    return _group_of(entry), entry
 
 
 def _group_of(entry: TableDef) -> str:

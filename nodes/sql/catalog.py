@@ -78,6 +78,10 @@ class Catalog:
     def has_code(self) -> bool:
         return bool(self._code)
 
+    @property
+    def routine_names(self) -> set[str]:
+        return {self.by_name[name].short_name for name in self._code if self.by_name[name].kind in ROUTINES}
+
     def table(self, name: str) -> TableDef | None:
         return self.by_name.get(name)
 

@@ -356,10 +356,13 @@ class Change(msgspec.Struct, array_like=True, frozen=True, tag=4):
 
 
 class CatalogLayer(msgspec.Struct, array_like=True, frozen=True):
-    """Holds a transaction's uncommitted schema changes as one encoded `Change`. No other layer has its `version`."""
+    """Holds a transaction's uncommitted schema changes. No other layer has its `version`.
+
+    Each of its `entries` is encoded by itself, so that the next layer costs gateway and workers only the new ones."""
 
     version: int = 0
-    change: bytes = b""
+    entries: tuple[bytes, ...] = ()
+    dropped: tuple[int, ...] = ()  # the ids of committed entries
 
 
 NO_LAYER = CatalogLayer()

@@ -30,6 +30,8 @@ class PrivateCatalog:
         self._committed = committed
         self._changed: dict[int, TableDef | None] = {}  # None stands for a committed entry that is dropped
         self._named: dict[str, TableDef] = {}
+        self._encoded: dict[int, bytes] = {}
+        self._unfilled: set[int] = set()  # the new tables that no pass has written
 
     @property
     def version(self) -> int:
@@ -44,19 +46,31 @@ class PrivateCatalog:
 
     @property
     def own_entries(self) -> list[TableDef]:
-        return list(self._named.values())
+        return [entry for entry in self._changed.values() if entry is not None]
 
     def after(self, change: Change) -> PrivateCatalog:
         """Returns the catalog with one more change. Raises TooLarge."""
         found = PrivateCatalog(self._committed)
-        found._changed = self._changed | {each.id: self._with_committed_origin(each) for each in change.put}
+        found._changed = dict(self._changed)
+        found._named = dict(self._named)
+        found._encoded = dict(self._encoded)
+        found._unfilled = self._unfilled - set(change.ids)
+        for id in change.ids:
+            if (old := self._changed.get(id)) is not None:
+                del found._named[old.name]
+        for entry in map(self._with_committed_origin, change.put):
+            found._changed[entry.id] = found._named[entry.name] = entry
+            found._encoded[entry.id] = msgspec.msgpack.encode(entry)
+            if entry.kind == TABLE and not entry.complete_at and self._is_new(entry.id):
+                found._unfilled.add(entry.id)
         for id in change.dropped:
             found._changed[id] = None
+            found._encoded.pop(id, None)
             if self._is_new(id):
                 del found._changed[id]
-        found._named = {each.name: each for each in found._changed.values() if each is not None}
-        found.layer = CatalogLayer(change.version, msgspec.msgpack.encode(found.net_change(())))
-        if len(found.layer.change) > MAX_LAYER_BYTES:
+        dropped = [*self.layer.dropped, *[id for id in change.dropped if not self._is_new(id)]]
+        found.layer = CatalogLayer(change.version, tuple(found._encoded.values()), tuple(dropped))
+        if sum(map(len, found.layer.entries)) > MAX_LAYER_BYTES:
             raise TooLarge(f"the transaction's changed definitions have over {MAX_LAYER_BYTES} bytes: split it")
         return found
 
@@ -76,19 +90,18 @@ class PrivateCatalog:
         committed = self._committed.table_of(entry.id)
         return committed is None or len(entry.columns) > len(committed.columns)
 
-    def empty_tables(self, written: Container[int]) -> list[int]:
+    def empty_tables(self, written: set[int]) -> list[int]:
         """Returns the ids of the new tables that neither a pass nor a statement has `written`."""
-        tables = [each for each in self._named.values() if each.kind == TABLE and not each.complete_at]
-        return [each.id for each in tables if self._is_new(each.id) and each.id not in written]
+        return sorted(self._unfilled - written)
 
     def net_change(self, written: Container[int]) -> Change:
         """Returns all changes as one, without a version. If statements have `written` a table that was also copied,
         its feed must show the copy as new rows."""
         put = []
-        for each in self._named.values():
+        for each in self.own_entries:
             origin = each.origin
             if origin is not None and self._is_new(each.id) and (each.id in written or origin.table in written):
                 put.append(replace(each, origin=TableOrigin(origin.table)))
             else:
                 put.append(each)
-        return Change(0, tuple(put), tuple([id for id, each in self._changed.items() if each is None]))
+        return Change(0, tuple(put), self.layer.dropped)

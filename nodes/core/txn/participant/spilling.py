@@ -31,8 +31,9 @@ from nodes.sql.schema import Change, Image
 from txstore.errors import ErrorInfo
 
 MAX_BUFFERED_ROWS = 4_096  # a transaction keeps this many images in memory before it locks whole tables to spill them
+KEPT_ROWS = 250  # the same for tables that it has locked anyway
 SPILL_ROWS = 1_000  # limits one entry
-ROW_BYTES = 1 << 10  # in both limits, wide rows count as one row for this many bytes
+ROW_BYTES = 1 << 10  # in these limits, wide rows count as one row for this many bytes
 
 Batch = list[Image] | Change
 
@@ -74,7 +75,7 @@ class Spiller:
 
     def check_room(self, active: ActiveTxn) -> ErrorInfo | None:
         """Returns an error if the transaction may have to spill, and this shard cannot."""
-        if self._host.refusal is None or _weight(active.writes.tables.values()) <= SPILL_ROWS:
+        if self._host.refusal is None or _weight(active.writes.tables.values()) <= min(KEPT_ROWS, SPILL_ROWS):
             return None
         return copy(self._host.refusal)
 
@@ -100,7 +101,9 @@ class Spiller:
             self._run_job(active, spills, [], partial(self.prepare_step, active, callback))
             return
         ddl = base.ddl
-        batches = self._take_batches(active, SPILL_ROWS) if ddl is None else [*self._take_batches(active, 0), ddl]
+        batches = self._take_batches(active, min(KEPT_ROWS, SPILL_ROWS) if ddl is None else 0)
+        if ddl is not None:
+            batches.append(ddl)
         if not batches:
             callback()
             return

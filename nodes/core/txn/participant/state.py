@@ -14,7 +14,7 @@ While the store is blocked (`StoreBlocked`), applied entries stay in memory and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -402,7 +402,10 @@ class WriteBuffer:
         """Adds an entry of a transaction with these spills. It fills the buffer, because many more will follow."""
         self._changes.append(entry)
         self.image_count += MAX_IMAGES
-        self.rows.update([(table, b"") for table in spilled.tables])
+        tables: Iterable[int] = spilled.tables  # an undo does not name its own
+        if isinstance(entry, Spill):
+            tables = [entry.images[0].table] if entry.ddl is None else entry.ddl.ids
+        self.rows.update([(table, b"") for table in tables])
         self.has_spilled_ddl |= entry.number in spilled.ddl
 
     def publish(self, entry: EndTxn, has_ddl: bool) -> None:
