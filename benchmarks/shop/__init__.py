@@ -21,6 +21,7 @@ RATES = {
     "mix": "shop: the mix",
     "select_simple": "pgbench select-only, simple",
     "select_prepared": "pgbench select-only, prepared",
+    "simple_update": "pgbench `-N`",
     "tpcb_simple": "pgbench TPC-B, simple",
     "tpcb_prepared": "pgbench TPC-B, prepared",
 }

@@ -13,7 +13,7 @@ WORKLOADS = {
     f"{name}_{protocol}": (f"--builtin={script}", f"--protocol={protocol}")
     for name, script in (("select", "select-only"), ("tpcb", "tpcb-like"))
     for protocol in ("simple", "prepared")
-}
+} | {"simple_update": ("--builtin=simple-update", "--protocol=simple")}
 _RESULT = re.compile(r"number of failed transactions: (?P<failed>\d+).*tps = (?P<rate>[\d.]+)", re.S)
 
 

@@ -30,6 +30,7 @@ from nodes.sql.schema import UNCOMMITTED, TableDef
 from txstore.errors import StoreDamaged, StoreError
 
 INTERVAL_TICKS = 200
+STAGGER_TICKS = 23  # between two shards, so that one worker serves all and the others can end
 IDLE_PARTS = 12  # a node reads about this many parts of idle shards in an interval
 MAX_IDLE_INTERVALS = 12  # less than half the time after which the check `replica_lag` warns
 MAX_TABLES = 100  # limits the tables in one part, because many tables have no rows
@@ -59,7 +60,11 @@ class ConsistencyChecker:
         group = self._group
         if self._pending is not None and group.applied_slot >= self._pending[1].slot:
             self._respond(*self._pending)
-        if group.served_epoch and isinstance(group.machine, Shard) and (group.now + group.code) % INTERVAL_TICKS == 0:
+        if (
+            group.served_epoch
+            and isinstance(group.machine, Shard)
+            and (group.now + STAGGER_TICKS * group.code) % INTERVAL_TICKS == 0
+        ):
             self._decide()  # decides the previous part with the answers so far
             if self._has_turn():
                 group.timestamp(self._begin)
@@ -76,7 +81,7 @@ class ConsistencyChecker:
         group = self._group
         if self._pending is not None:
             return 0
-        due = group.now + INTERVAL_TICKS - (group.now + group.code) % INTERVAL_TICKS
+        due = group.now + INTERVAL_TICKS - (group.now + STAGGER_TICKS * group.code) % INTERVAL_TICKS
         return min(due, limit) if group.served_epoch else limit
 
     def receive(self, sender: int, message: Any) -> None:

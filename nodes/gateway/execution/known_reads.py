@@ -38,6 +38,7 @@ from txstore.protocol.lexer import split_literals
 from txstore.protocol.requests import COMMITTED, Statement, Value
 
 MAX_KNOWN = 1_000
+BEGINNING = len("SELECT")
 MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
 
 
@@ -89,6 +90,7 @@ class KnownReads:
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
         self._catalog_version = -1
+        self._beginnings: set[str] = set()  # of their texts, so that a write is not even split
         self._has_lists = False  # some template has had IN lists
         self._reads: dict[object, KnownRead] = {}
 
@@ -109,6 +111,8 @@ class KnownReads:
 
     def _look_up(self, scope: bytes, sql: str) -> tuple[KnownRead | None, SplitText | None]:
         """Also returns the text whose literals a template takes."""
+        if sql[:BEGINNING] not in self._beginnings:
+            return None, None
         if (known := self._reads.get((scope, sql))) is not None:
             return known, None
         known = self._reads.get((scope, split_literals(sql)[0]))
@@ -127,6 +131,7 @@ class KnownReads:
         if self._catalog_version != catalog.version or len(self._reads) > MAX_KNOWN:
             self._catalog_version = catalog.version
             self._reads.clear()
+            self._beginnings.clear()
         if self._look_up(scope, sql)[0] is not None:
             return
         text = SplitText(sql)
@@ -140,6 +145,7 @@ class KnownReads:
             if binder.plan.template is not None and binder.plan.template.has_lists:
                 self._has_lists = True
                 text = SplitText(text.with_lists_as_arrays())
+            self._beginnings.add(sql[:BEGINNING])
             key = sql if binder.plan.template is None else text.pieces
             self._reads[scope, key] = KnownRead(binder, text, needs_grants)
 
