@@ -128,7 +128,7 @@ def test_tools_show_temporary_objects_only_to_their_session(server: SqlServer, c
     assert ("own_id_key" in shown, "fleeting" in shown) == (True, False)
 
 
-@pytest.mark.parametrize("option", ["--exit-on-error", long("--single-transaction")])
+@pytest.mark.parametrize("option", ["--jobs=3", long("--exit-on-error"), long("--single-transaction")])
 def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: str, tmp_path: Path, option) -> None:
     def dump(*source: str, env: dict[str, str] | None = None) -> list[str]:
         text = run("pg_dump", "--no-owner", "--no-acl", "--schema=shop", *source, env=env)

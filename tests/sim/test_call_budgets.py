@@ -96,3 +96,18 @@ def test_a_statement_stays_within_its_budget_of_calls(session: SimSession, case:
     )
     assert total <= budget, f"it takes {total} calls"
     assert total > 0.85 * budget, f"it takes only {total} calls: lower its budget, so that this gain stays"
+
+
+def test_a_late_statement_of_a_transaction_costs_what_an_early_one_does(session: SimSession) -> None:
+    def calls_of_statements() -> int:
+        with session.server.cluster.without_ticks(), counting_calls() as calls:
+            for row in ROWS:
+                session.run(INSERT.format(row), UPDATE.format(row))
+        return calls.total()
+
+    session.run("BEGIN ISOLATION LEVEL SERIALIZABLE")
+    _, early = calls_of_statements(), calls_of_statements()
+    assert session.run("INSERT INTO lines (order_id) SELECT 1 FROM generate_series(1, 1000)") == ["INSERT 0 1000"]
+    _, late = calls_of_statements(), calls_of_statements()
+    assert session.run("SELECT 1; ROLLBACK")[0] == ["1"]
+    assert late < 1.2 * early

@@ -1,4 +1,4 @@
-"""Runs a round with the shapes that the event loop evaluates itself: joins of tables, VALUES, and updates by key."""
+"""Runs a round with the shapes that the event loop evaluates itself: joins of tables, VALUES, updates and deletes."""
 
 from __future__ import annotations
 
@@ -16,11 +16,22 @@ class JoinGenerator(QueryGenerator):
 class RowWriteGenerator(WriteGenerator):
     def statement(self) -> str:
         gen, key = self._gen, [name for each in self._table.indexes if each.is_primary for name in each.keys]
+        if gen.chance(0.3):
+            return self._searching()
         if key and self._contents[self._table.name] and gen.chance(0.6):
             return self._save(key)
         may_skip = all(each.is_immediate for each in self._table.indexes) and gen.chance(0.2)
         tail = " ON CONFLICT DO NOTHING" * may_skip + " RETURNING *" * gen.chance(0.5)
         return f"{self._into} {self._values(self._rng.choice((1, 1, 1, 3)))}{tail}"
+
+    def _searching(self) -> str:
+        """It finds the rows that have some of a column's values."""
+        gen = self._gen
+        at = self._rng.randrange(len(self._table.columns))
+        rows = self._rng.choices(self._contents[self._table.name] or [[None] * (at + 1)], k=self._rng.randint(1, 3))
+        where = f"WHERE {self._table.columns[at].name} IN ({', '.join([gen.argument(row[at]) for row in rows])})"
+        update = f"UPDATE {self._target.sql} SET {self._assignments(self._target.items)}" if gen.chance(0.5) else ""
+        return f"{update or f'DELETE FROM {self._target.sql}'} {where}" + " RETURNING *" * gen.chance(0.5)
 
     def _save(self, key: list[str]) -> str:
         """Most columns keep their values."""

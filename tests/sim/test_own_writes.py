@@ -1,0 +1,113 @@
+"""A transaction saves rounds by what it has written, and a known write needs few runs, or no worker at all."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+
+from tests.sim.env.runtime import SimEnvironment
+from tests.sim.env.timeline import SECOND
+from tests.sim.lockstep import lockstep
+from tests.sim.sql_sessions import SimServer, SimSession
+from tests.sim.workloads import own_writes
+from tests.support.tiers import long
+
+
+@contextmanager
+def new_session() -> Iterator[SimSession]:
+    with lockstep(*own_writes.SCHEMA, shards=3) as cluster:
+        yield SimServer(cluster).connect()
+
+
+def worker_tasks(session: SimSession, sql: str) -> list[str]:
+    with patch.object(SimEnvironment, "work", autospec=True, side_effect=SimEnvironment.work) as work:
+        assert not session.run(sql)[-1][0].isdigit()
+    return [name for call in work.call_args_list if (name := type(call.args[2]).__name__) != "DigestRows"]
+
+
+@pytest.mark.fuzz
+@pytest.mark.parametrize("offset", [0, *map(long, range(1, 12))])
+def test_random_transactions_have_the_results_of_a_model(seed: int, offset: int) -> None:
+    own_writes.run(seed + offset, transactions=80 if offset else 25)
+
+
+def test_a_parent_that_was_deleted_or_rolled_back_is_checked() -> None:
+    with new_session() as session:
+        for undoing in ("DELETE FROM parent WHERE id = 7", "ROLLBACK TO s"):
+            session.run(f"BEGIN; SAVEPOINT s; INSERT INTO parent VALUES (7, 0); {undoing}")
+            assert session.run("INSERT INTO child VALUES (1, 7, 1); COMMIT") == ["INSERT 0 1", "23503"]
+        session.run("BEGIN ISOLATION LEVEL SERIALIZABLE; UPDATE parent SET n = 1 WHERE id = 7")
+        assert session.run("INSERT INTO note VALUES (7)") == ["23503"]
+
+
+def test_buffered_entries_wait_for_a_reader_of_their_index() -> None:
+    query = "SELECT count(*) FROM child WHERE parent = 1"
+    with new_session() as session:
+        reader = session.server.connect()
+        reader.run(f"BEGIN ISOLATION LEVEL SERIALIZABLE; {query}")
+        assert session.run("BEGIN; INSERT INTO child VALUES (1, 0, 1), (2, 1, 2), (3, 2, 3)")[-1] == "INSERT 0 3"
+        session.send("COMMIT")
+        session.server.cluster.run(SECOND // 2)
+        assert not session.has_answered
+        assert reader.run(f"{query}; COMMIT")[0] == ["0"]
+        assert session.answers() == ["COMMIT"]
+        assert reader.run(query)[0] == ["1"]
+
+
+def test_buffered_entries_follow_a_split_and_a_failed_check_takes_them_back() -> None:
+    with new_session() as session:
+        session.run("BEGIN; INSERT INTO parent VALUES (7, 0); INSERT INTO note VALUES (7)")
+        for _ in range(2):
+            own_writes.split_unused_shard(session)
+        assert session.run("COMMIT; SELECT * FROM note WHERE parent = 7") == ["COMMIT", ["7"], "SELECT 1"]
+        assert session.run("BEGIN; INSERT INTO child VALUES (1, 8, 1); COMMIT")[-1] == "23503"
+
+
+def test_a_row_without_a_key_and_a_read_of_an_own_row_need_no_other_shard() -> None:
+    with new_session() as session:
+        session.run("BEGIN; UPDATE parent SET n = 5 WHERE id = 1; INSERT INTO note VALUES (1), (1), (1)")
+        (txn,) = session.server.driver.gateway.interactive.open.values()
+        with patch.object(session.server.driver.gateway.reads, "read", side_effect=AssertionError):
+            assert session.run("SELECT n FROM parent WHERE id = 1")[0] == ["5"]
+        assert len(txn.session.shards) == 1
+
+
+def test_django_s_deletes_and_lists_of_a_new_length_need_no_worker() -> None:
+    texts = (
+        "SELECT * FROM parent WHERE id IN ({}) AND STATEMENT_TIMESTAMP() >= now()",
+        "SELECT * FROM child WHERE parent IN ({})",
+        "UPDATE child SET parent = NULL WHERE parent IN ({})",
+        "DELETE FROM child WHERE code IN ({})",
+        "DELETE FROM parent WHERE id IN ({})",
+    )
+    with new_session() as session:
+        session.run("INSERT INTO child VALUES (1, 1, 1), (2, 2, 2)")
+        for sql in texts:
+            session.run(sql.format("8, 9"))
+            assert worker_tasks(session, sql.format("1, 5, 6")) == [], sql
+            assert worker_tasks(session, f"BEGIN; {sql.format(str(list(range(2, 40)))[1:-1])}; COMMIT") == [], sql
+        assert session.run("SELECT id FROM parent UNION ALL SELECT id FROM child") == [["0"], "SELECT 1"]
+
+
+def test_a_write_with_an_audit_trigger_takes_one_run_and_leaves_no_gap() -> None:
+    with new_session() as session:
+        for sql in ("INSERT INTO price VALUES (1{0}, {0})", "UPDATE price SET n = {0} WHERE id = 1"):
+            assert [worker_tasks(session, sql.format(n)) for n in (1, 2, 3)][-1] == ["EvaluateCode"]
+            session.run(sql.format(0))  # the trigger does not fire
+        assert session.run("SELECT nextval('audit_id_seq')")[0] == ["7"]
+
+
+def test_values_are_not_given_back_after_another_session_has_drawn() -> None:
+    with new_session() as session:
+        holder = session.server.connect()
+        for n in (1, 2):
+            session.run(f"INSERT INTO price VALUES (1{n}, {n})")
+        holder.run("BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT * FROM price WHERE id = 20")
+        session.send("INSERT INTO price VALUES (20, 0)")
+        session.server.cluster.run(SECOND // 2)
+        assert holder.run("SELECT nextval('audit_id_seq'); COMMIT")[0] == ["4"]
+        assert session.answers() == ["INSERT 0 1"]
+        assert holder.run("SELECT nextval('audit_id_seq')")[0] == ["5"]
