@@ -6,9 +6,9 @@
 *Invariant*: the time between two scrapes comes from the uptime of a node, so a wall clock that jumps changes no rate.
 """
 
-from functools import lru_cache
 import zlib
 from collections.abc import Sequence
+from functools import lru_cache
 
 import msgspec
 from django.db import transaction

@@ -13,7 +13,7 @@ from django.utils import timezone
 from django_celery_beat.models import PeriodicTask
 
 from txstore.celery import app
-from txstore.server.worker.scheduler import Scheduler
+from txstore.server.worker.scheduler import Entry, Scheduler
 
 pytestmark = pytest.mark.django_db
 HOUR_S = 3_600
@@ -53,6 +53,16 @@ def test_after_a_clock_jump_each_task_is_due_within_its_interval(
     assert f"the clock was set by {-ahead_s:+.0f} s" in caplog.text
     for event in beat._heap:
         assert event.time - time.time() <= event.entry.schedule.run_every.total_seconds(), event.entry
+
+
+def test_a_check_that_ran_late_is_next_due_with_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    noon = timezone.now().replace(hour=12, minute=0, second=0, microsecond=0)
+    task = PeriodicTask.objects.filter(enabled=True, interval__every=5, interval__period="seconds")[0]
+    task.last_run_at = noon + timedelta(seconds=1)
+    entry = Entry(task, app=app)
+    monkeypatch.setattr(entry, "_default_now", lambda: noon + timedelta(seconds=2))
+    entry.schedule.nowfun = entry._default_now
+    assert tuple(entry.is_due()) == (False, 3)
 
 
 def test_beat_stops_even_if_a_send_swallows_the_exit(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,13 +8,12 @@
 Three runs come each second. So their queries are SQL, because the ORM takes longer to build one than SQLite to run it.
 """
 
-from typing import Any
-from django.db import connection
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
+from typing import Any
 
-from django.db import transaction
+from django.db import connection, transaction
 
 from monitoring.alerts import lifecycle
 from monitoring.checks import states

@@ -130,7 +130,7 @@ class OneShotRequest:
         self._results: Results | None = None  # merged before the commit was proposed
         self._cancelled: StoreError | None = None
         self._ddl: TransactionalDdl | None = None  # of the newest attempt in steps
-        self._round: SingleRound | None = None  # what the newest attempt runs, if that is an inline write
+        self._round: SingleRound | None = None  # what the newest attempt runs, if that is a bound write
 
     @property
     def snapshot_ts(self) -> int:

@@ -94,7 +94,9 @@ def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) ->
 def update_to_return(taken: SequenceState, used: SequenceState) -> SequenceUpdate:
     """Gives back the values between two states, unless somebody has taken later ones."""
     values = [*to_row(used), taken.last_value]
-    return SequenceUpdate("last_value = ?2, is_called = ?3", values, "last_value = ?4 AND is_called", is_repeatable=False)
+    return SequenceUpdate(
+        "last_value = ?2, is_called = ?3", values, "last_value = ?4 AND is_called", is_repeatable=False
+    )
 
 
 def shard_of(sequence: TableDef, shards: ShardMap) -> str:

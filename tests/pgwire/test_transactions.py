@@ -211,6 +211,20 @@ def test_many_rows_go_in_and_come_out(connection: Connection, table: str, begin:
     assert [id for (id,) in connection.execute(f"SELECT id FROM {table} ORDER BY id")] == list(range(1, 12_001))
 
 
+def test_copy_checks_foreign_keys_at_its_end_and_draws_each_id_once(connection: Connection) -> None:
+    def load(parent_of_first: int) -> None:
+        with connection.cursor().copy("COPY tree (parent) FROM STDIN") as copy:
+            copy.write(f"{parent_of_first}\n" + "\\N\n" * 5_099)
+
+    connection.execute("CREATE TABLE tree (id serial PRIMARY KEY, parent int REFERENCES tree)")
+    load(5_100)
+    with connection.transaction(), pytest.raises(errors.ForeignKeyViolation), connection.transaction():
+        load(-1)
+    assert connection.execute("SELECT count(*), max(id) FROM tree").fetchone() == (5_100, 5_100)
+    assert scalar(connection, "SELECT nextval('tree_id_seq')") == 10_201
+    connection.execute("DROP TABLE tree")
+
+
 @pytest.mark.parametrize(
     ("begin", "sql"),
     [

@@ -203,6 +203,22 @@ def test_a_key_or_an_index_is_used_whichever_text_came_first(pair: DatabasePair,
     assert misses(pair) == before
 
 
+@pytest.mark.parametrize(
+    ("text", "sharing", "others"),
+    [
+        ("SELECT id FROM t WHERE id IN (@) ORDER BY 1", "1, 2|3, 3, 99, 4|5, 6, 7", "1, NULL|1, 2.0|1, '2'|1, -2|1, a"),
+        ("SELECT id FROM jobs WHERE name IN (@)", """'job 1', ''|'NULL', 'a''"\\', '{,}', 'job 2'""", "1, 2"),
+        ("DELETE FROM jobs WHERE t_id IN (@) AND rank < 0", "1, 2|3, 4, 5", "1, 9223372036854775808"),
+        long('SELECT id FROM t WHERE "é1" IN (@)', "1, 2|1, 2, 32768", "'1', '32768'"),
+        long("SELECT id FROM t WHERE id NOT IN (@) ORDER BY 1", "1, 2|3, 4", "1, 2, 3|1, NULL"),
+        long("SELECT id FROM t WHERE n IN (@) ORDER BY 1", "1, 2|3, 4", "1, 2, 3|1.50, 2.5"),
+    ],
+    ids=range(6),
+)
+def test_lists_of_any_length_share_a_plan(pair: DatabasePair, text: str, sharing: str, others: str) -> None:
+    test_other_literals_need_no_analysis_and_get_postgresqls_answer(pair, text, sharing, others)
+
+
 def test_literals_beside_parameters_are_replaced_once_they_have_changed(pair: DatabasePair) -> None:
     before = misses(pair)
     for offset in range(5):

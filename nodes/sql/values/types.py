@@ -47,7 +47,7 @@ NATIVE_ARRAYS = {
 }  # fmt: skip
 """Maps the ids of their arrays to the same types."""
 NORMALIZED_ARRAYS = {1041: "INET", 1187: "INTERVAL", 3807: "JSONB"}
-"""Does the same for the other types whose stored texts an inline plan can make."""
+"""Does the same for the other types whose stored texts a bound plan can make."""
 BITS = {SMALLINT: 16, INT: 32, BIGINT: 64}
 
 _DISPLAY_NAMES = {INT: "integer", schema.VARCHAR: "character varying", schema.TIMESTAMPTZ: "timestamp with time zone"}

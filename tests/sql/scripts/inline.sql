@@ -61,6 +61,13 @@ INSERT INTO link (p, tag, f) VALUES (1, 'a', 8), (99, 'a', 9) ON CONFLICT DO NOT
 INSERT INTO link (tag, f) VALUES ('', 0) ON CONFLICT DO NOTHING -- fails
 SELECT * FROM link WHERE tag IN ('a', 'b', 'c')
 SELECT * FROM link
+UPDATE link SET tag = tag || 'x', p = 2 WHERE tag = 'a' AND p = 3 RETURNING *
+UPDATE link SET tag = '' WHERE p = 1 -- fails
+UPDATE link SET p = 99 WHERE tag = 'ax' -- fails
+UPDATE link SET tag = 'same' WHERE p = 2 -- fails
+DELETE FROM link WHERE p IN (2, 99) AND tag <> 'a' RETURNING id, tag
+DELETE FROM link WHERE id = 50
+SELECT * FROM link WHERE tag IN ('a', 'ax', 'same')
 CREATE TABLE post (id INT PRIMARY KEY, n NUMERIC, j JSONB)
 CREATE TABLE loose (n NUMERIC, j JSONB)
 INSERT INTO post VALUES (1, 1.0, '[1.0]'), (2, 1.00, '[1.00]'), (4, NULL, NULL)

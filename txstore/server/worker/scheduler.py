@@ -4,13 +4,13 @@ Celery caches the wall time at which each task is due. This scheduler recomputes
 task would run until a clock that was set back had caught up.
 """
 
-from datetime import timedelta
 import fcntl
 import logging
 import os
 import signal
 import time
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any, TextIO
 
 from celery.beat import Service
