@@ -23,7 +23,6 @@ class SequenceUpdate(msgspec.Struct, frozen=True):
     assignments: str
     values: list[int]
     condition: str = "1"
-    is_repeatable: bool = True  # it may run again after an unknown outcome
 
 
 def definition_of(sequence: TableDef) -> SequenceDef:
@@ -89,14 +88,6 @@ def update_to_set(sequence: TableDef, state: SequenceState, only_ahead: bool) ->
     behind = "<" if definition_of(sequence).increment > 0 else ">"
     condition = f"last_value {behind} ?2 OR last_value = ?2 AND NOT is_called" if only_ahead else "1"
     return SequenceUpdate("last_value = ?2, is_called = ?3", to_row(state), condition)
-
-
-def update_to_return(taken: SequenceState, used: SequenceState) -> SequenceUpdate:
-    """Gives back the values between two states, unless somebody has taken later ones."""
-    values = [*to_row(used), taken.last_value]
-    return SequenceUpdate(
-        "last_value = ?2, is_called = ?3", values, "last_value = ?4 AND is_called", is_repeatable=False
-    )
 
 
 def shard_of(sequence: TableDef, shards: ShardMap) -> str:

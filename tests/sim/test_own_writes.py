@@ -100,7 +100,8 @@ def test_a_write_with_an_audit_trigger_takes_one_run_and_leaves_no_gap() -> None
         assert session.run("SELECT nextval('audit_id_seq')")[0] == ["7"]
 
 
-def test_values_are_not_given_back_after_another_session_has_drawn() -> None:
+@pytest.mark.parametrize(("call", "value"), [("nextval('audit_id_seq')", 4), ("setval('audit_id_seq', 3)", 3)])
+def test_values_are_not_given_back_after_another_session_has_drawn(call: str, value: int) -> None:
     with new_session() as session:
         holder = session.server.connect()
         for n in (1, 2):
@@ -108,6 +109,6 @@ def test_values_are_not_given_back_after_another_session_has_drawn() -> None:
         holder.run("BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT * FROM price WHERE id = 20")
         session.send("INSERT INTO price VALUES (20, 0)")
         session.server.cluster.run(SECOND // 2)
-        assert holder.run("SELECT nextval('audit_id_seq'); COMMIT")[0] == ["4"]
+        assert holder.run(f"SELECT {call}; COMMIT")[0] == [str(value)]
         assert session.answers() == ["INSERT 0 1"]
-        assert holder.run("SELECT nextval('audit_id_seq')")[0] == ["5"]
+        assert holder.run("SELECT nextval('audit_id_seq')")[0] == [str(value + 1)]

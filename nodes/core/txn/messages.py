@@ -469,7 +469,8 @@ class ReadIndexResponse(msgspec.Struct, array_like=True, tag=221):
 
 
 class SequenceRequest(msgspec.Struct, array_like=True, tag=222):
-    """Takes `count` values of a sequence. `ts` is a recent oracle timestamp, and `epoch` is as in SnapshotRead."""
+    """Takes `count` values of a sequence. `ts` is a recent oracle timestamp, and `epoch` is as in SnapshotRead.
+    If it `corrects` the request with that id, it gives the last `count` of that one's values back instead."""
 
     request_id: int
     gateway: int
@@ -478,6 +479,7 @@ class SequenceRequest(msgspec.Struct, array_like=True, tag=222):
     count: int
     ts: int
     epoch: int
+    corrects: int | None = None
 
 
 class SequenceResponse(msgspec.Struct, array_like=True, tag=223):

@@ -16,7 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 from nodes.core.host import GATEWAY
 from nodes.core.membership import MembershipCommand
@@ -64,6 +64,7 @@ from txstore.protocol.requests import (
     TxnStatus,
 )
 
+GIVE_BACK_MS = 1_000  # after this time, unused values of a sequence just leave a gap
 RESEND_TICKS = 10
 
 StatusCallback = Callable[[TxnStatus | StoreError], None]
@@ -185,11 +186,14 @@ class SequenceRpc(Rpc):
         sequence: TableDef,
         count: int,
         ts: int,
+        corrects: int | None,
         deadline: int,
         callback: RpcCallback,
     ) -> None:
         self._name = sequence.name
         message = SequenceRequest(request_id, host.node, sequence.id, sequence.version, count, ts, host.epoch_of(shard))
+        message.corrects = corrects
+        self.request_id = request_id
         super().__init__(host, shard, message, deadline, callback)
 
     def is_from_leader(self, message: SequenceResponse) -> bool:
@@ -522,8 +526,13 @@ class RpcClient:
         rpcs.extend([self._start(WatchRpc, (shard, table, ts), deadline, on_done) for shard in shards])
         return stop
 
-    def draw(self, shard: str, sequence: TableDef, count: int, ts: int, deadline: int, callback: RpcCallback) -> None:
-        self._start(SequenceRpc, (shard, sequence, count, ts), deadline, callback)
+    def draw(self, shard: str, sequence: TableDef, count: int, ts: int, deadline: int, callback: RpcCallback) -> int:
+        """Returns the id of the request."""
+        rpc = self._start(SequenceRpc, (shard, sequence, count, ts, None), deadline, callback)
+        return cast(SequenceRpc, rpc).request_id
+
+    def give_back(self, shard: str, sequence: TableDef, count: int, request_id: int, callback: RpcCallback) -> None:
+        self._start(SequenceRpc, (shard, sequence, count, 0, request_id), self._deadline(GIVE_BACK_MS), callback)
 
     def fetch_spooled(self, node: int, page: PageRequest, user: int, deadline: int, callback: RpcCallback) -> None:
         self._start(SpoolRpc, (node, page, user), deadline, callback)

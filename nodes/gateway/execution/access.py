@@ -31,7 +31,7 @@ from nodes.sql.plan import BoundStatement, GatherStatement, TriggerEvent
 from nodes.sql.schema import DEFERRED, SKIP_LOCKED, Fragment, Lock, SequenceState
 from txstore.errors import BadRequest, ConstraintViolation, ExpectationFailed, StoreError, TooLarge
 from txstore.protocol.effects import Effect
-from txstore.protocol.requests import CopyPart, StatementContext
+from txstore.protocol.requests import StatementContext
 
 _STATEMENT_SAVEPOINT = ""  # no client can give a savepoint this name
 # No table has the id 0. A shard refuses this step, and does so only after a read index
@@ -388,15 +388,17 @@ class LockingAccess:
         moved = [(name and new_name(name), defers) for name, defers in self.modes.items()]
         self.modes = {name: defers for name, defers in moved if name is not None}
 
-    def defer(self, checks: Iterable[ConstraintCheck], part: CopyPart | None) -> list[ConstraintCheck]:
+    def defer(self, checks: Iterable[ConstraintCheck], statement: GatherStatement) -> list[ConstraintCheck]:
         """Keeps the checks that wait for the commit or for the end of a COPY, and returns those that are due."""
+        part = statement.copy_part
         due = []
         for check in checks:
-            if part is not None or self.is_deferred(check):
+            may_get_parents = check.parent.table.id == check.child.table.id or statement.plan.runs_code
+            if (part is not None and may_get_parents) or self.is_deferred(check):
                 self.deferred = merge_check(self.deferred, check)
             else:
                 due.append(check)
-        return self._take_due() if part is not None and part.is_last else due
+        return due + self._take_due() if part is not None and part.is_last else due
 
     def without_own_parents(self, checks: Sequence[ConstraintCheck]) -> list[ConstraintCheck]:
         """Call it just before the checks run. A parent that the transaction has written exists, and is locked."""

@@ -365,7 +365,7 @@ class Executor:
         preparing = PreparingAccess(access)
         reads = ShardReads(self._gateway.statements, preparing, self._user, self._deadline)
         only_checks = not conditions and not has_last_writes(self._gateway, access)
-        with suppress(StalePlan, StoreError):
+        with suppress(Restart, StalePlan, StoreError):
             if only_checks and await reads.pass_in_one_round(access.without_own_parents(access.deferred)):
                 if access.buffered and not preparing.has_run:
                     await preparing.run({}, self._deadline)

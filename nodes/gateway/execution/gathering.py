@@ -139,7 +139,7 @@ class GatherExecutor:
             raise failure or StoreError.of(found.error)
         access = self._reads.access
         if isinstance(access, LockingAccess):
-            await self._reads.check(access.defer(self._checks, self._gathered.copy_part))
+            await self._reads.check(access.defer(self._checks, self._gathered))
         self._bound.row_count = found.row_count
         if 0 <= self._bound.expect_rows != found.row_count and not self._bound.is_explained:
             raise ExpectationFailed.of_rows(self._bound.expect_rows, found.row_count)

@@ -36,6 +36,8 @@ from nodes.sql.schema import SequenceState, TableDef
 from nodes.sql.sequences import SequenceUpdate, after, arbitrary_value
 from txstore.errors import StoreError, Unavailable
 
+MAX_LAST_DRAWS = 10_000
+
 _Waiters = list[tuple[int, int, Future[SequenceState | None]]]  # the count, deadline and result of each statement
 
 
@@ -47,6 +49,7 @@ class SequenceAllocator:
         self._rpc = rpc
         self._host, self._attempts, self._deadlines = host, attempts, deadlines
         self._waiting: dict[tuple[int, int, int], _Waiters] = {}  # by id, version and lock timeout
+        self._last_draws: dict[int, tuple[int, SequenceState]] = {}  # each sequence's request, and the state after it
         self._inherited: list[tuple[Collection[int], bytes]] = []
         self._running: dict[Attempt, int] = {}  # the id of the sequence that each attempt changes
 
@@ -98,8 +101,14 @@ class SequenceAllocator:
         if await self._commit(sequence, update, deadline, lock_timeout_ms) is None:
             raise StalePlan(0)
 
-    async def give_back(self, sequence: TableDef, taken: SequenceState, used: SequenceState, deadline: int) -> None:
-        await self._commit(sequence, sequences.update_to_return(taken, used), deadline, 0)
+    async def give_back(self, sequence: TableDef, taken: SequenceState, count: int) -> None:
+        """Gives back the `count` values up to `taken`, if they are still the last ones. It waits for no lock."""
+        last_draw = self._last_draws.pop(sequence.id, None)
+        if last_draw is not None and last_draw[1] == taken:
+            answered: Future[None] = Future()
+            shard = sequences.shard_of(sequence, self._host.shards)
+            self._rpc.give_back(shard, sequence, count, last_draw[0], lambda state, error: answered.resolve(None))
+            await answered
 
     def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
         key = sequence.id, sequence.version, lock_timeout_ms
@@ -131,8 +140,11 @@ class SequenceAllocator:
             await self._attempts.fetch_timestamp(deadline)
         drawn: Future[SequenceState | None] = Future()
         shard = sequences.shard_of(sequence, self._host.shards)
-        self._rpc.draw(shard, sequence, count, self._attempts.newest_ts, deadline, drawn.resolve)
+        request_id = self._rpc.draw(shard, sequence, count, self._attempts.newest_ts, deadline, drawn.resolve)
         if (state := await drawn) is not None:
+            if len(self._last_draws) > MAX_LAST_DRAWS:
+                self._last_draws.clear()
+            self._last_draws[sequence.id] = (request_id, after(sequence, state, count))
             return state
         return await self._commit(sequence, sequences.update_to_advance(sequence, count), deadline, lock_timeout_ms)
 
@@ -165,7 +177,7 @@ class SequenceAllocator:
             del attempts.running[txn], self._running[attempt]
             if isinstance(outcome, Committed):
                 return sequences.from_row(outcome.rows[shard][1].rows[0])
-            if not update.is_repeatable or (isinstance(outcome, Aborted) and outcome.refusal.cause == STALE):
+            if isinstance(outcome, Aborted) and outcome.refusal.cause == STALE:
                 return None
             if isinstance(outcome, Aborted) and outcome.refusal.error is not None and outcome.refusal.cause == FAILED:
                 raise StoreError.of(outcome.refusal.error)
@@ -304,8 +316,9 @@ class SequenceRanges:
             used = 0 if end is None else sequences.distance(sequence, start, end)
             if count and used < self._counts[at] and not self._plan.sets_sequences:
                 taken = after(sequence, start, self._counts[at])
+                unused = self._counts[at] - used
                 self._counts[at] = used
-                await self._source.give_back(sequence, taken, after(sequence, start, used), self._deadline)
+                await self._source.give_back(sequence, taken, unused)
 
     async def store_setval(self, ends: list[SequenceState | None]) -> None:
         """Stores what `setval` has done, even if its statement has failed afterwards."""

@@ -39,6 +39,7 @@ class SequenceReservation:
         self.left = 0
         self.used_at = now
         self.is_in_use = False  # whether it has handed out a value
+        self.last_draw: tuple[SequenceRequest, SequenceState] | None = None  # with the state before it
         self.is_closing = False
         self.txn = b""  # the running transaction on the row
         self.added = 0  # what its commit adds to `left`
@@ -74,6 +75,9 @@ class SequenceServer:
         is_closed = self.is_suspended or self._participant.state.split is not None
         if is_closed or sequence is None or sequence.version != request.version:
             self._respond(request, None)
+        elif request.corrects is not None:
+            self._take_back(request)
+            self._respond(request, None)
         elif sequence.id in self.reservations:
             self._draw(self.reservations[sequence.id], request)
         else:
@@ -108,9 +112,22 @@ class SequenceServer:
         reservation.state = sequences.after(reservation.sequence, state, count)
         reservation.left -= count
         reservation.is_in_use |= count > 0
+        reservation.last_draw = (request, state)
         self._respond(request, state)
         if reservation.left < spare // 2:
             self._reserve(reservation, spare)
+
+    def _take_back(self, request: SequenceRequest) -> None:
+        """Only the last draw can be corrected, and only once. A `setval` after it has ended the reservation."""
+        reservation = self.reservations.get(request.sequence)
+        if reservation is None or reservation.is_closing or reservation.last_draw is None:
+            return
+        draw, before = reservation.last_draw
+        if (draw.gateway, draw.request_id) == (request.gateway, request.corrects):
+            returned = min(request.count, draw.count)
+            reservation.state = sequences.after(reservation.sequence, before, draw.count - returned)
+            reservation.left += returned
+            reservation.last_draw = None
 
     def _respond(self, request: SequenceRequest, state: SequenceState | None) -> None:
         response = self._responses[request.gateway, request.request_id] = SequenceResponse(request.request_id, state)
