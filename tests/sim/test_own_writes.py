@@ -8,6 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.gateway.execution.own_rows import OwnRows
+from nodes.sql.schema import Fragment, Lock
 from tests.sim.env.runtime import SimEnvironment
 from tests.sim.env.timeline import SECOND
 from tests.sim.lockstep import lockstep
@@ -41,6 +43,16 @@ def test_a_parent_that_was_deleted_or_rolled_back_is_checked() -> None:
             assert session.run("INSERT INTO child VALUES (1, 7, 1); COMMIT") == ["INSERT 0 1", "23503"]
         session.run("BEGIN ISOLATION LEVEL SERIALIZABLE; UPDATE parent SET n = 1 WHERE id = 7")
         assert session.run("INSERT INTO note VALUES (7)") == ["23503"]
+
+
+def test_a_read_by_key_sees_a_write_of_a_range_and_a_row_that_came_back() -> None:
+    with new_session() as session:
+        session.run("INSERT INTO child VALUES (1, 1, 1)")
+        session.run("BEGIN; DELETE FROM child WHERE id = 1; INSERT INTO child VALUES (1, 2, 1); COMMIT")
+        assert session.run("SELECT parent FROM child WHERE id = 1")[0] == ["2"]
+    rows = OwnRows()
+    rows.on_written(Fragment(0, "UPDATE", [], [(1, 1)], [Lock(1, b"", "SIX")], writes=True, point=False), 1)
+    assert rows.may_meet(Fragment(0, "SELECT", [], [(1, 1)], [Lock(1, b"key", "S")], writes=False, point=True))
 
 
 def test_buffered_entries_wait_for_a_reader_of_their_index() -> None:
