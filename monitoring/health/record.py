@@ -26,6 +26,8 @@ HOURLY_RESULT_RETENTION = timedelta(days=30)
 EVENT_RETENTION = timedelta(days=365)
 DELETE_BATCH = 500
 STATE_FIELDS = ("state", "since", "message", "value", "recent")
+_RESULTS = CheckResult._meta.db_table
+_STATES = CheckState._meta.db_table
 
 
 @dataclass(frozen=True)
@@ -43,14 +45,14 @@ class CheckRun:
 def last_results(checks: list[str]) -> dict[str, CheckResult]:
     """Returns the newest result of each check that has one, by id, because the clock may have been set back.
     The ORM would take 15 ms, and anybody may ask `/readyz`."""
-    newest = ", ".join(["(SELECT max(id) FROM monitoring_checkresult WHERE check_name = %s)"] * len(checks))
-    found = CheckResult.objects.raw(f"SELECT * FROM monitoring_checkresult WHERE id IN ({newest})", checks)
+    newest = ", ".join([f"(SELECT max(id) FROM {_RESULTS} WHERE check_name = %s)"] * len(checks))
+    found = CheckResult.objects.raw(f"SELECT * FROM {_RESULTS} WHERE id IN ({newest})", checks)
     return {each.check_name: each for each in found}
 
 
 def last_id(check: str) -> int:
     """Returns the value for `CheckRun.after`."""
-    return int(_value_of("SELECT max(id) FROM monitoring_checkresult WHERE check_name = %s", check) or 0)
+    return int(_value_of(f"SELECT max(id) FROM {_RESULTS} WHERE check_name = %s", check) or 0)
 
 
 def _value_of(sql: str, *params: Any) -> Any:
@@ -60,7 +62,7 @@ def _value_of(sql: str, *params: Any) -> Any:
 
 def load_states(check: str) -> dict[str, states.SubjectState]:
     """Returns the state of each subject of a check."""
-    rows = CheckState.objects.raw("SELECT * FROM monitoring_checkstate WHERE check_name = %s ORDER BY subject", [check])
+    rows = CheckState.objects.raw(f"SELECT * FROM {_STATES} WHERE check_name = %s ORDER BY subject", [check])
     return {row.subject: _from_row(row) for row in rows}
 
 
@@ -91,19 +93,13 @@ def record(
         after, changes = states.apply_samples(before, samples, run.at, consecutive)
         after = before | after if is_partial else after
         _save_states(run.check, before, after)
-        if not (_is_calm(before) and _is_calm(after)):
-            lifecycle.update(run.check, after, run.at)
+        lifecycle.update(run.check, after, run.at)
         return [_save_event(run, change) for change in changes]
-
-
-def _is_calm(subject_states: dict[str, states.SubjectState]) -> bool:
-    """Returns whether these states have left no alert open."""
-    return bool(subject_states) and all({each.state, *each.recent} == {OK} for each in subject_states.values())
 
 
 def _save_result(run: CheckRun, samples: Sequence[CheckSample]) -> bool:
     """Returns False if this run was already stored."""
-    if _value_of("SELECT count(*) FROM monitoring_checkresult WHERE run = %s", run.id):
+    if _value_of(f"SELECT count(*) FROM {_RESULTS} WHERE run = %s", run.id):
         return False
     worst = max(samples, key=lambda sample: SEVERITY[sample.state])
     found = {
