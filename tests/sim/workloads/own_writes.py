@@ -156,5 +156,9 @@ def split_unused_shard(session: SimSession) -> None:
     used = {shard for txn in driver.gateway.interactive.open.values() for shard in txn.session.shards}
     unused = [shard for shard in driver.shards.names if shard not in used]
     if unused and len(driver.shards.names) < MAX_SHARDS:
+        leader: Any = session.server.cluster.leader_of(unused[0])
+        while leader.machine.leadership.sequences.reservations:  # a split would skip these values, like a new leader
+            session.server.cluster.run(SECOND)
+            session.server.send(session.server.heartbeat)
         session.server.cluster.split(unused[0])
         session.server.send(session.server.heartbeat)
