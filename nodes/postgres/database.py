@@ -139,7 +139,6 @@ class EmbeddedDatabase:
         self.read_loaded()
         self._objects: ObjectNames = {}
         self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see descriptions.py
-        self._compared: dict[str, tuple[str, TableDef | None, Roles]] = {}  # digests, and what they have matched
         self._newest_id = 0  # among these, apart from the renumbered ones
         self._has_new_objects = True
         self._names: dict[tuple[str, str], str] = {}
@@ -170,11 +169,14 @@ class EmbeddedDatabase:
     def read_loaded(self) -> None:
         rows = self.connection.rows("TABLE txstore_loaded")
         self._loaded = {name: LoadedEntry(*json.loads(loaded)) for name, loaded in rows}
+        self._unlisted = set(self._loaded)  # `objects` may not have seen these
 
-    def sync(self, entries: Catalog) -> bool:
-        """Drops what differs from `entries`, which must not change until the next call. Returns whether this database
-        can go on. It cannot after it has dropped a type, whose id will return while PostgreSQL's session still knows
-        it."""
+    def sync(self, entries: Catalog, changed: set[str] | None) -> bool:
+        """Drops what differs from `entries`, which must not change until the next call. The caller may know the names
+        that have `changed` since the last one.
+
+        Returns whether this database can go on. It cannot after it has dropped a type, whose id will return while
+        PostgreSQL's session still knows it."""
         self.entries = entries
         self.broken = {}
         self._sync_roles()
@@ -185,7 +187,7 @@ class EmbeddedDatabase:
             self.connection.routines = entries.routine_names
             self.connection.watch()
         self._note_missing_extensions()
-        stale = self._stale_names()
+        stale = self._stale_names(changed)
         altered = self._alter(stale)
         stale -= altered.keys()
         names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
@@ -262,16 +264,10 @@ class EmbeddedDatabase:
         code = (self.entries.by_name[name] for name, each in self._loaded.items() if each.kind in ROUTINES)
         return bool(names) and any(names & routines.names_in(each.script) for each in code)
 
-    def _stale_names(self) -> set[str]:
-        """Digests only what has changed since the last call, because a migration calls it for each statement."""
-        known = self._compared
-        self._compared = {
-            name: (each.digest, self.entries.table(name), self.roles) for name, each in self._loaded.items()
-        }
-        stale = {name for name, it in self._compared.items() if known.get(name) != it and it[0] != self._digest(it[1])}
-        for name in stale:
-            del self._compared[name]
-        return stale
+    def _stale_names(self, changed: set[str] | None) -> set[str]:
+        """The digest of each entry depends on the roles."""
+        names = self._loaded.keys() if changed is None or ROLES_ENTRY in changed else self._loaded.keys() & changed
+        return {name for name in names if self._loaded[name].digest != self._digest(self.entries.table(name))}
 
     def _note_missing_extensions(self) -> None:
         names = {each.short_name for each in self.entries.implicit.values() if each.kind == EXTENSION}
@@ -441,6 +437,7 @@ class EmbeddedDatabase:
         self._commit([*taken.values(), *map(self._without_domain_checks, entries, scripts), *handed, *disarm, insert])
         self._loaded |= loaded
         self._scripts |= {each.name: each.script for each in entries}
+        self._unlisted.update(loaded)
         self._forget_descriptions(loaded.values())
 
     def _order_sql(self, key: TableDef) -> str:
@@ -534,9 +531,10 @@ class EmbeddedDatabase:
 
     def objects(self) -> ObjectNames:
         if self._has_new_objects:
-            loaded = filter(None, map(self.entries.table, self._loaded))
+            loaded = filter(None, map(self.entries.table, self._unlisted))
             table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == TABLE}
-            self._objects = self.read_objects(list(table_ids - self._objects.keys()))
+            self._objects = self.read_objects([id for id in table_ids if id not in self._objects])
+            self._unlisted.clear()
             self._has_new_objects = False
             self._newest_id = max(filter(FIRST_TYPE_ID.__gt__, map(int, self._objects)), default=0)
         return self._objects

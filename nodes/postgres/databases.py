@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import deque
 from typing import Any
 
 import msgspec
@@ -14,34 +15,114 @@ from nodes.sql.catalog import Catalog
 from nodes.sql.databases import all_databases, database_def, require_database
 from nodes.sql.ddl.scripts import with_loadable_script
 from nodes.sql.privileges import Roles, past_catalog
-from nodes.sql.schema import SHARED_KINDS, CatalogLayer, DatabaseDef, Locale, TableDef
+from nodes.sql.schema import NO_LAYER, SHARED_KINDS, CatalogLayer, DatabaseDef, Locale, TableDef
 from txstore.errors import BadRequest
 from txstore.protocol.namespaces import namespace_of
 from txstore.protocol.requests import StatementContext
 
 _SHARED = "*"  # stands for the namespace of the entries that all databases see
 _BUILT_IN_IDS = {"template1": 1, "template0": 4, "postgres": 5, "txstore": FIRST_USER_ID}
+KEPT_REVISIONS = 200  # an embedded database that is further behind compares all its entries
+
+_decode = msgspec.msgpack.Decoder(TableDef).decode
+
+
+class CommittedEntries:
+    """The committed entries of all databases. `groups` has them by namespace and name."""
+
+    def __init__(self) -> None:
+        self.groups: dict[str, dict[str, TableDef]] = {_SHARED: {}}
+        self.by_id: dict[int, TableDef] = {}
+
+    def replace(self, entries: list[TableDef]) -> list[TableDef]:
+        """Returns those that have gone or come. The store returns the same object for an entry until it changes."""
+        old = self.by_id
+        self.by_id = {entry.id: entry for entry in entries}
+        added = [entry for entry in entries if old.get(entry.id) is not entry]
+        removed = [old[id] for id in old.keys() - self.by_id.keys()]
+        removed += [old[entry.id] for entry in added if entry.id in old]
+        for entry in removed:
+            # A name may have come twice if the store was read during a change. Both entries have new versions then.
+            self.groups[_group_of(entry)].pop(entry.name, None)
+        for entry in added:
+            self.groups.setdefault(_group_of(entry), {})[entry.name] = entry
+        self.groups = {group: named for group, named in self.groups.items() if named or group == _SHARED}
+        return removed + added
 
 
 class DatabaseCatalog:
-    """Holds the `entries` that one database sees. `revision` is replaced when they change, and `source` says where they
-    are from."""
+    """The `entries` that one database sees: the committed ones, and a transaction's layer over them.
 
-    def __init__(self) -> None:
+    A migration changes them with each statement, so it looks only at the names that are `outdated`. `revision` is
+    replaced when the entries change."""
+
+    def __init__(self, committed: CommittedEntries, namespace: str) -> None:
         self.entries = Catalog()
         self.revision = object()
-        self.source: object = None
+        self.outdated = {*committed.groups[_SHARED], *committed.groups.get(namespace, ())}
+        self._committed = committed
+        self._namespace = namespace
         self._stored: dict[str, TableDef] = {}  # the entries as the store has them
+        self._layer = NO_LAYER
+        self._own: dict[str, TableDef] = {}  # the entries of the layer
+        self._hidden: set[int] = set()  # the ids that the layer replaces or drops
+        self._history: deque[tuple[object, list[str]]] = deque(maxlen=KEPT_REVISIONS)  # with the names that ended each
 
-    def update(self, tables: dict[str, TableDef]) -> None:
-        for name in self._stored.keys() - tables.keys():
+    def sees(self, entry: TableDef) -> bool:
+        return _group_of(entry) in (_SHARED, self._namespace)
+
+    def changed_since(self, revision: object) -> set[str] | None:
+        """Returns the names of the entries that may differ from that revision, or None if any may."""
+        names: set[str] = set()
+        for earlier, changed in reversed(self._history):
+            names.update(changed)
+            if earlier is revision:
+                return names
+        return None
+
+    def update(self, layer: CatalogLayer) -> None:
+        if layer != self._layer:
+            self._use_layer(layer)
+        named = self._committed.groups.get(self._namespace, {})
+        changed: dict[str, TableDef | None] = {}
+        for name in self.outdated:
+            entry = named.get(name) or self._committed.groups[_SHARED].get(name)
+            if name in self._own or entry is None or entry.id in self._hidden:
+                entry = self._own.get(name)
+            if entry is None and name in named:
+                self.entries.dropped_names.add(name)
+            else:
+                self.entries.dropped_names.discard(name)
+            if entry != self._stored.get(name):
+                changed[name] = entry
+        if changed:
+            self._apply(changed)
+        self.outdated = set()
+
+    def _use_layer(self, layer: CatalogLayer) -> None:
+        old = set(self._layer.entries)
+        new = set(layer.entries)
+        removed = list(filter(self.sees, map(_decode, old - new)))
+        added = list(filter(self.sees, map(_decode, new - old)))
+        for entry in removed:
+            del self._own[entry.name]
+        self._own.update({entry.name: entry for entry in added})
+        hidden = self._hidden.difference(self._layer.dropped, [entry.id for entry in removed])
+        hidden.update(layer.dropped, [entry.id for entry in added])
+        uncovered_or_hidden = filter(None, map(self._committed.by_id.get, hidden ^ self._hidden))
+        self.outdated.update([entry.name for entry in (*removed, *added, *uncovered_or_hidden)])
+        self._hidden = hidden
+        self._layer = layer
+
+    def _apply(self, changed: dict[str, TableDef | None]) -> None:
+        self._history.append((self.revision, list(changed)))
+        self.revision = object()
+        for name in changed:
             self.entries.remove(name)
-            self.revision = object()
-        for name, table in tables.items():
-            if (old := self._stored.get(name)) is not table and old != table:  # a layer may have been decoded again
-                self.entries.put(with_loadable_script(table))
-                self.revision = object()
-        self._stored = tables
+            self._stored.pop(name, None)
+        for entry in sorted(filter(None, changed.values()), key=lambda entry: entry.id):
+            self.entries.put(with_loadable_script(entry))
+            self._stored[entry.name] = entry
 
 
 class Catalogs:
@@ -50,59 +131,51 @@ class Catalogs:
     def __init__(self) -> None:
         self._source: tuple[Evaluator, int, bool, int] | None = None
         self._version = 0
-        self._committed: dict[str, dict[str, TableDef]] = {}  # by namespace and name
-        self._catalogs: dict[str, DatabaseCatalog] = {}
-        self._decoded: dict[bytes, tuple[str, TableDef]] = {}  # the entries of the last layer, with their groups
+        self._committed = CommittedEntries()
+        self._catalogs: dict[str, DatabaseCatalog] = {}  # by namespace
 
     def is_current(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> bool:
         return self._source == (evaluator, catalog_ts, is_for_tools, evaluator.catalog_version)
 
     def read(self, evaluator: Evaluator, catalog_ts: int, is_for_tools: bool) -> None:
-        version, committed = evaluator.catalog_version, dict[str, dict[str, TableDef]]({_SHARED: {}})
-        today = evaluator.tables()
-        for each in past_catalog(evaluator.tables_at(catalog_ts), today, is_for_tools) if catalog_ts else today:
-            committed.setdefault(_group_of(each), {})[each.name] = each
+        version = evaluator.catalog_version
+        entries = evaluator.tables()
+        if catalog_ts:
+            entries = past_catalog(evaluator.tables_at(catalog_ts), entries, is_for_tools)
+        changed = self._committed.replace(entries)
         self._source = evaluator, catalog_ts, is_for_tools, version
-        self._version, self._committed = version, committed
-        self._catalogs = {namespace: each for namespace, each in self._catalogs.items() if namespace in committed}
+        self._version = version
+        for namespace, catalog in list(self._catalogs.items()):
+            catalog.outdated.update([entry.name for entry in changed if catalog.sees(entry)])
+            if namespace not in self._committed.groups:
+                del self._catalogs[namespace]
 
     @property
     def databases(self) -> list[TableDef]:
-        return all_databases(self._committed[_SHARED].values())
+        return all_databases(self._committed.groups[_SHARED].values())
 
     def of(self, context: StatementContext, layer: CatalogLayer) -> DatabaseCatalog:
         """Raises BadRequest."""
-        database = require_database(self._committed[_SHARED].get, context.database, context.namespace)
+        database = require_database(self._committed.groups[_SHARED].get, context.database, context.namespace)
         namespace = database_def(database).namespace
         if not database_def(database).allows_connections and (not context.namespace or context.database == "template0"):
             raise BadRequest(f'database "{context.database}" is not currently accepting connections', sqlstate="55000")
-        found = self._catalogs.get(namespace) or self._catalogs.setdefault(namespace, DatabaseCatalog())
-        if found.source != (self._source, layer.version):
-            tables = self._with_layer([_SHARED, namespace], layer)
-            found.update(tables)
-            found.entries.version, found.entries.database = self._version, database
-            found.entries.dropped_names = self._committed.get(namespace, {}).keys() - tables.keys()
-            found.source = self._source, layer.version
-        found.entries.search_path = context.search_path
-        return found
+        if namespace not in self._catalogs:
+            self._catalogs[namespace] = DatabaseCatalog(self._committed, namespace)
+        catalog = self._catalogs[namespace]
+        catalog.update(layer)
+        catalog.entries.version = self._version
+        catalog.entries.database = database
+        catalog.entries.search_path = context.search_path
+        return catalog
 
     def whole(self, layer: CatalogLayer) -> Catalog:
         """Returns the entries of all databases."""
-        entries = self._with_layer(list(self._committed), layer).values()
-        return Catalog(self._version, map(with_loadable_script, entries))
-
-    def _with_layer(self, groups: list[str], layer: CatalogLayer) -> dict[str, TableDef]:
-        if layer.entries:
-            self._decoded = {encoded: self._decoded.get(encoded) or _decode(encoded) for encoded in layer.entries}
-        own = [entry for group, entry in self._decoded.values() if group in groups] if layer.entries else []
-        changed = {*layer.dropped, *[entry.id for entry in own]}
-        kept = [each for group in groups for each in self._committed.get(group, {}).values() if each.id not in changed]
-        return {each.name: each for each in kept + own}
-
-
-def _decode(encoded: bytes) -> tuple[str, TableDef]:
-    entry = msgspec.msgpack.decode(encoded, type=TableDef)
-    return _group_of(entry), entry
+        own = list(map(_decode, layer.entries))
+        hidden = {*layer.dropped, *[entry.id for entry in own]}
+        kept = [entry for entry in self._committed.by_id.values() if entry.id not in hidden]
+        kept.sort(key=lambda entry: entry.kind not in SHARED_KINDS)  # a clean-up looks for a database's marker first
+        return Catalog(self._version, map(with_loadable_script, kept + own))
 
 
 def _group_of(entry: TableDef) -> str:
@@ -117,7 +190,7 @@ def suffix_of(database: DatabaseDef) -> str:
 
 def listing_sql(entries: Catalog, roles: Roles) -> str:
     """Returns the statement that fills pg_database (setup/20-databases.sql)."""
-    rows = [_row(each, entries.namespace, roles) for each in all_databases(entries.by_name.values())]
+    rows = [_row(each, entries.namespace, roles) for each in all_databases(entries.shared.values())]
     return f"CALL txstore_list_databases({quote_literal(json.dumps(rows))})"
 
 

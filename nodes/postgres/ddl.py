@@ -232,7 +232,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        elif any(obj.kind == DOMAIN for obj in objects.values()):
+        elif DOMAIN in [obj.kind for obj in objects.values()]:
             supported = [id for id, obj in before.items() if not obj.unsupported]
             _refuse_domain_constants(database, [*supported, *(objects.keys() - existing.keys())])
         with reading_printed_texts():

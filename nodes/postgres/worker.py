@@ -141,7 +141,7 @@ class _WorkerState:
             self.plans, self._planned_for = PlanCache(), source
         if database.revision is not catalog.revision:
             with self.maintenance():
-                is_usable = database.sync(catalog.entries)
+                is_usable = database.sync(catalog.entries, catalog.changed_since(database.revision))
             if not is_usable:
                 self.disconnect()
                 return self.database_for(evaluator, catalog_ts, layer, context)

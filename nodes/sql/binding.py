@@ -367,7 +367,7 @@ def _with_row_count(plan: GatherPlan, values: list[Value]) -> GatherPlan:
         count = counts.pop()
         if counts or not count or any(list in map(type, values[at]) for at in bound_plan.arrays):
             return replace(plan, bound_plan=None)
-        sequences = [(sequence, count) for sequence, _ in plan.sequences]
+        sequences = plan.sequences_for(count, is_bound=True)
         return replace(plan, bound_plan=bound_plan if count <= MAX_INSERTED_ROWS else None, sequences=sequences)
     return plan
 

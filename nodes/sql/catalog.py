@@ -42,6 +42,7 @@ class Catalog:
         self._dependents: dict[str, dict[str, None]] = {}
         self._code: set[str] = set()  # the names of routines and triggers
         self.implicit: dict[str, TableDef] = {}  # the entries of IMPLICIT_KINDS
+        self.shared: dict[str, TableDef] = {}  # those of SHARED_KINDS
         for entry in entries:
             self.put(entry)
 
@@ -56,6 +57,8 @@ class Catalog:
             self._code.add(entry.name)
         if entry.kind in IMPLICIT_KINDS:
             self.implicit[entry.name] = entry
+        if entry.kind in SHARED_KINDS:
+            self.shared[entry.name] = entry
         for dep in entry.depends_on:
             self._dependents.setdefault(dep, {})[entry.name] = None
 
@@ -64,6 +67,7 @@ class Catalog:
         self._code.discard(name)
         if entry is not None:
             self.implicit.pop(name, None)
+            self.shared.pop(name, None)
             if self.by_id.get(entry.id) is entry:
                 del self.by_id[entry.id]
             if self._by_first_id.get(entry.first_id) is entry:

@@ -190,7 +190,7 @@ MAX_COUNTED_ROWS = 50_000
 
 
 class BoundPlan(msgspec.Struct, array_like=True, dict=True):
-    """What the event loop needs to run a gathered statement. A node attaches its operators (nodes/sql/bound/)."""
+    """A bound plan lets the event loop run a gathered statement. A node attaches its operators (nodes/sql/bound/)."""
 
 
 class BoundSelect(BoundPlan, tag="select"):
@@ -279,10 +279,10 @@ class GatherPlan(msgspec.Struct, array_like=True):
     own_scan: Scan | None = None  # the rows that a statement with code changes, if it names their keys
     draws_per_row: list[int] = []  # from each of the `sequences`, if it inserts all rows of one function
 
-    def sequences_for(self, row_count: int) -> list[tuple[TableDef, int]]:
+    def sequences_for(self, row_count: int, is_bound: bool = False) -> list[tuple[TableDef, int]]:
         """Returns `sequences` for a function with this many rows. That saves the run which would count the values. A
-        small INSERT keeps that run, so that an error uses up as few values as in PostgreSQL."""
-        if not self.draws_per_row or not MAX_INSERTED_ROWS < row_count <= MAX_COUNTED_ROWS:
+        small INSERT that is not bound keeps that run, so that an error uses up as few values as in PostgreSQL."""
+        if not self.draws_per_row or not (is_bound or MAX_INSERTED_ROWS < row_count <= MAX_COUNTED_ROWS):
             return self.sequences
         return [(sequence, self.draws_per_row[at] * row_count) for at, (sequence, _) in enumerate(self.sequences)]
 

@@ -503,6 +503,10 @@ class Fragment(msgspec.Struct, array_like=True):
     def is_insert(self) -> bool:
         return self.writes and self.point and self.condition[0] == self.condition[1]
 
+    def locked_keys(self, table: int) -> list[bytes]:
+        """Returns the encoded keys and key prefixes under which it may use rows of the table. b"" stands for all."""
+        return [lock.key for lock in self.locks if lock.table == table and not lock.is_intention] or [b""]
+
 
 def has_only_ready_rows(fragments: Sequence[Fragment]) -> bool:
     return all(fragment.is_ready or not fragment.writes for fragment in fragments)

@@ -364,6 +364,27 @@ def test_a_worker_is_demoted_under_contention_and_replaced_afterwards(monkeypatc
     asyncio.run(scenario())
 
 
+def test_an_exempt_flow_gets_no_demoted_worker(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pool, "CONTENTION_USERS", 2)
+    monkeypatch.setattr(pool, "LONG_SLEEP_S", TIMEOUT_S)
+    monkeypatch.setattr(WorkerPool, "_is_exempt", lambda _, flow: flow.user == 3)
+
+    async def scenario() -> None:
+        with closing(PoolHarness()) as harness:
+            harness.submit(user=1)
+            await gets_task(await harness.new_worker("sha256sum", "/dev/zero"))
+            await eventually_async(lambda: harness.is_lowered(0))
+            harness.submit(user=2)
+            await gets_task(demoted := await harness.new_worker())
+            send(demoted, TaskResult())
+            await eventually_async(lambda: harness.answered)
+            harness.submit(user=3)
+            await gets_task(await harness.new_worker())
+            assert os.getpriority(os.PRIO_PROCESS, harness.processes[2].pid) == os.getpriority(os.PRIO_PROCESS, 0)
+
+    asyncio.run(scenario())
+
+
 def test_lowering_a_process_leaves_the_session_of_others_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     written: list[str] = []
     monkeypatch.setattr(Path, "write_text", lambda file, text: written.append(f"{file} {text}"))

@@ -111,3 +111,19 @@ def test_a_late_statement_of_a_transaction_costs_what_an_early_one_does(session:
     _, late = calls_of_statements(), calls_of_statements()
     assert session.run("SELECT 1; ROLLBACK")[0] == ["1"]
     assert late < 1.2 * early
+
+
+def test_a_late_table_of_a_migration_costs_what_an_early_one_does() -> None:
+    def calls_of_table(name: str) -> int:
+        with counting_calls() as calls:
+            assert session.run(f"CREATE TABLE {name} (a int)", f"CREATE INDEX ON {name} (a)")[-1] == "CREATE INDEX"
+        return sum([count for module, count in calls.items() if module.startswith(("nodes.postgres", "nodes.sql"))])
+
+    with lockstep(shards=1) as cluster:
+        session = SimServer(cluster).connect()
+        session.run("BEGIN")
+        early = min(map(calls_of_table, "abc"))
+        columns = ", ".join([f"c{number} serial UNIQUE" for number in range(30)])
+        for number in range(3):
+            assert session.run(f"CREATE TABLE wide{number} ({columns})") == ["CREATE TABLE"]
+        assert min(map(calls_of_table, "def")) < 1.1 * early

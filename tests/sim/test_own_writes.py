@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from nodes.gateway.execution import access
 from nodes.gateway.execution.own_rows import OwnRows
 from nodes.sql.schema import Fragment, Lock
 from tests.sim.env.runtime import SimEnvironment
@@ -43,6 +44,15 @@ def test_a_parent_that_was_deleted_or_rolled_back_is_checked() -> None:
             assert session.run("INSERT INTO child VALUES (1, 7, 1); COMMIT") == ["INSERT 0 1", "23503"]
         session.run("BEGIN ISOLATION LEVEL SERIALIZABLE; UPDATE parent SET n = 1 WHERE id = 7")
         assert session.run("INSERT INTO note VALUES (7)") == ["23503"]
+
+
+def test_only_keys_that_still_wait_count_towards_the_limit_of_deferred_checks() -> None:
+    insert = "SAVEPOINT s; INSERT INTO child SELECT n, n, n FROM generate_series({0}, {0} + 29) n"
+    with new_session() as session, patch.object(access, "MAX_DEFERRED_BYTES", 100):
+        session.run("BEGIN", insert.format(10), "ROLLBACK TO s")
+        assert session.run(insert.format(10))[-1] == "INSERT 0 30"
+        assert session.run(insert.format(50))[-1] == "54000"
+        assert session.run("ROLLBACK TO s; COMMIT")[-1] == "23503"
 
 
 def test_a_read_by_key_sees_a_write_of_a_range_and_a_row_that_came_back() -> None:

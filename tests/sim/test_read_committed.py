@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from nodes.gateway.execution import isolation
+from nodes.gateway.execution import isolation, shard_reads
 from nodes.sql.bound import evaluation
 from tests.sim.family import ADD, SUM, Family
 from tests.sim.workloads.read_committed import ReadCommittedWorkload
@@ -30,6 +30,9 @@ def test_a_search_fetches_only_its_rows_although_its_condition_can_fail(stage: F
     with patch.object(evaluation, "select", side_effect=evaluation.select) as select:
         assert len(txn.rows("UPDATE t SET a = 1 WHERE id % 100 <> 0 AND 99 / (id % 100) = 9 RETURNING id")) == 6
     assert [len(rows) for rows in select.call_args_list[0].args[3].values()] == [6]
+    with patch.object(shard_reads, "RowBatch", side_effect=shard_reads.RowBatch) as batches:  # md5 needs a worker
+        txn.rows("UPDATE t SET a = length(md5(a::text)) WHERE id % 100 <> 0 AND 99 / (id % 100) = 9")
+    assert sum(call.args[1] for call in batches.call_args_list) == 6
     txn.commit()
     assert stage.query("DELETE FROM t WHERE 1 / (id - 399) = 7").info.sqlstate == "22012"
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.sql.differential import LARGE_PATHS, PATHS, database_pair
 from tests.sql.fuzz.all_types import SAMPLES, USER_TYPES
+from tests.sql.fuzz.bound import BoundRound
 from tests.sql.fuzz.code import CodeRound
-from tests.sql.fuzz.inline import InlineRound
 from tests.sql.fuzz.migrations import MigrationRound
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, STATEMENTS, TINY_LIMITS, MismatchError, Round
 from tests.sql.fuzz.storage import CYCLE, StorageRound
@@ -86,9 +86,9 @@ def test_the_paths_of_large_statements_agree_with_postgresql(large_path, seed):
 
 @pytest.mark.long
 @pytest.mark.fuzz
-def test_inline_plans_agree_with_postgresql(seed):
+def test_bound_plans_agree_with_postgresql(seed):
     with database_pair(PATHS["event loop"], HISTORY_KEPT_MS) as databases:
-        InlineRound(databases, seed).run()
+        BoundRound(databases, seed).run()
 
 
 @pytest.mark.long

@@ -180,6 +180,10 @@ def compare(pair: DatabasePair, text: str, values: Sequence[str]) -> None:
 def test_other_literals_need_no_analysis_and_get_postgresqls_answer(
     pair: DatabasePair, text: str, sharing: str, others: str
 ) -> None:
+    assert_one_analysis(pair, text, sharing, others)
+
+
+def assert_one_analysis(pair: DatabasePair, text: str, sharing: str, others: str) -> None:
     before = misses(pair)
     compare(pair, text, sharing.split("|"))
     assert misses(pair) == before + 1
@@ -216,7 +220,7 @@ def test_a_key_or_an_index_is_used_whichever_text_came_first(pair: DatabasePair,
     ids=range(6),
 )
 def test_lists_of_any_length_share_a_plan(pair: DatabasePair, text: str, sharing: str, others: str) -> None:
-    test_other_literals_need_no_analysis_and_get_postgresqls_answer(pair, text, sharing, others)
+    assert_one_analysis(pair, text, sharing, others)
 
 
 def test_literals_beside_parameters_are_replaced_once_they_have_changed(pair: DatabasePair) -> None:

@@ -96,6 +96,13 @@ def test_each_python_file_that_a_page_names_exists() -> None:
         assert [name for name in sorted(named) if not any(file.endswith(f"/{name}") for file in files)] == [], page.name
 
 
+def test_each_link_of_the_readme_and_the_changelog_leads_to_its_heading() -> None:
+    for page in ROOT.glob("*.md"):
+        for document, anchor in re.findall(r"\]\(docs/([^#)]+\.md)#([^)]+)\)", page.read_text()):
+            anchors = [re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in headings(document)]
+            assert anchor in anchors, f"{page.name}: {document}"
+
+
 def test_each_method_on_the_way_of_a_statement_exists() -> None:
     page = (DOCS / "architecture" / "8-sql.md").read_text()
     code = "\n".join([path.read_text() for path in source_files() if path.suffix == ".py"])

@@ -16,7 +16,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar, cast
+from typing import Any, ClassVar
 
 from nodes.core.host import GATEWAY
 from nodes.core.membership import MembershipCommand
@@ -103,6 +103,10 @@ class Rpc(ABC):
         self._sent_to = 0
         self._sent_at = 0
         self._send()
+
+    @property
+    def request_id(self) -> int:
+        return int(self._message.request_id)
 
     def _send(self) -> None:
         self._sent_to = self._host.to_leader(self.group, self._message)
@@ -193,7 +197,6 @@ class SequenceRpc(Rpc):
         self._name = sequence.name
         message = SequenceRequest(request_id, host.node, sequence.id, sequence.version, count, ts, host.epoch_of(shard))
         message.corrects = corrects
-        self.request_id = request_id
         super().__init__(host, shard, message, deadline, callback)
 
     def is_from_leader(self, message: SequenceResponse) -> bool:
@@ -528,8 +531,7 @@ class RpcClient:
 
     def draw(self, shard: str, sequence: TableDef, count: int, ts: int, deadline: int, callback: RpcCallback) -> int:
         """Returns the id of the request."""
-        rpc = self._start(SequenceRpc, (shard, sequence, count, ts, None), deadline, callback)
-        return cast(SequenceRpc, rpc).request_id
+        return self._start(SequenceRpc, (shard, sequence, count, ts, None), deadline, callback).request_id
 
     def give_back(self, shard: str, sequence: TableDef, count: int, request_id: int, callback: RpcCallback) -> None:
         self._start(SequenceRpc, (shard, sequence, count, 0, request_id), self._deadline(GIVE_BACK_MS), callback)

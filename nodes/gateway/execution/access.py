@@ -42,6 +42,7 @@ NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
 MAX_EVENT_BYTES, FIRED_BYTES = 64 << 20, 256 << 10
+MAX_DEFERRED_BYTES = 128 << 20  # of the keys that wait for a check; about 25 million integers
 MAX_ROUNDS_AT_ONCE = 8  # later rounds of a snapshot are messages, so that the driver can interrupt a long chain
 MAX_REFRESHED_RANGES = 1_000  # the event loop of a shard compares this many
 MAX_BUFFERED_ENTRIES = 100  # a transaction that has this many buffers no more
@@ -145,6 +146,7 @@ class LockingAccess:
         self.allows_buffering = False  # the running statement does
         self._has_flushed = False  # it uses its indexes, so buffering would only add rounds
         self.rows_written = 0
+        self._deferred_bytes = 0
         self.notices: list[dict[str, str]] = []  # of the triggers that fire at its commit
         self.spools: list[str] = []  # the directories of its spooled results
         self._record = record
@@ -395,10 +397,21 @@ class LockingAccess:
         for check in checks:
             may_get_parents = check.parent.table.id == check.child.table.id or statement.plan.runs_code
             if (part is not None and may_get_parents) or self.is_deferred(check):
-                self.deferred = merge_check(self.deferred, check)
+                self._add_deferred(check)
             else:
                 due.append(check)
         return due + self._take_due() if part is not None and part.is_last else due
+
+    def _add_deferred(self, check: ConstraintCheck) -> None:
+        deferred = merge_check(self.deferred, check)
+        self._deferred_bytes += len(check.keys)
+        if self._deferred_bytes > MAX_DEFERRED_BYTES:  # checks may have run or been undone since they were counted
+            self._deferred_bytes = sum([len(kept.keys) for kept in deferred])
+        if self._deferred_bytes > MAX_DEFERRED_BYTES:
+            message = f"the transaction defers checks for over {MAX_DEFERRED_BYTES >> 20} MiB of keys"
+            advice = "Run SET CONSTRAINTS ALL IMMEDIATE in between, or add the foreign key after loading"
+            raise TooLarge(f"{message}; the statement had no effect. {advice}")
+        self.deferred = deferred
 
     def without_own_parents(self, checks: Sequence[ConstraintCheck]) -> list[ConstraintCheck]:
         """Call it just before the checks run. A parent that the transaction has written exists, and is locked."""

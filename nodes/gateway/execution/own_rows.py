@@ -50,5 +50,5 @@ class OwnRows:
 
 def _keys_of(fragment: Fragment) -> list[bytes]:
     """Returns none unless the fragment names each of its rows by a short key."""
-    keys = [lock.key for lock in fragment.locks if not lock.is_intention] if fragment.point else []
+    keys = fragment.locked_keys(fragment.tables[0][0]) if fragment.point and len(fragment.tables) == 1 else []
     return keys if all(0 < len(key) <= MAX_KEY_BYTES for key in keys) else []

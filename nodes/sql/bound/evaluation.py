@@ -6,6 +6,7 @@ evaluates the statement instead.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Sequence
 from functools import cache
 from typing import TypeVar
@@ -27,6 +28,7 @@ MAX_RESULT_VALUES, MAX_RESULT_BYTES = 3_000, 64 << 10
 MAX_NORMALIZED_BYTES = 32 << 10  # of one array
 PROGRESS_STEPS = 500
 
+_NATIVE_TYPES = frozenset([name + suffix for name in types.NATIVE.values() for suffix in ("", "[]")])
 _NORMALIZERS: dict[str, Callable[[str], str | None]] = {
     "JSONB": jsonb.normalized,
     "INTERVAL": intervals.normalized,
@@ -82,7 +84,7 @@ def stored_values(gathered: GatherStatement, arrays: Sequence[int] = ()) -> list
     """Returns the values as the engine stores them. Those at the positions `arrays` are lists of such values."""
     values = list(gathered.values)
     for at, type in enumerate(gathered.plan.parameters):
-        if type.removesuffix("[]") in types.NATIVE.values():
+        if type in _NATIVE_TYPES:
             continue
         if at not in arrays:
             values[at] = _stored(gathered.plan, type, values[at])
@@ -105,7 +107,7 @@ def _stored(plan: GatherPlan, type: str, value: Value) -> Value:
     return found
 
 
-class PlanRun:
+class PlanRun(ABC):
     """One run of a bound plan. It does no I/O: its caller sends the fragments of its `rounds` to the shards."""
 
     def __init__(self, gathered: GatherStatement, context: ReadContext) -> None:
@@ -117,9 +119,9 @@ class PlanRun:
         self.row_count = 0
         self.checks: list[ConstraintCheck] = []  # the caller runs or defers them
 
+    @abstractmethod
     def rounds(self) -> Rounds:
         """Yields the fragments of each round, and takes their rows. It yields no fragments once it has the `result`."""
-        raise NotImplementedError
 
 
 def operators_of(bound_plan: BoundPlan, build: Callable[[], T]) -> T:

@@ -155,7 +155,10 @@ class BoundPlanner:
         rules += [f"({each.expression}) IS NOT 0" for each in table.checks]
         sql = f"WITH added ({', '.join([each.sql for each in table.columns])}) AS MATERIALIZED (VALUES {rows})"
         sql += f" SELECT {', '.join(outputs)} FROM added WHERE {joined('AND', rules or ['1'])}"
-        return BoundInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized), self._arrays)
+        insert = BoundInsert(shard_sql(_short(sql)), len(lists), self._draws, sorted(indexed.sized), self._arrays)
+        if not is_values:
+            self._plan.draws_per_row = counts
+        return insert
 
     def _unnested(self, source: Node) -> list[Node]:
         """Returns the arrays of a subquery that does nothing but unnest them."""

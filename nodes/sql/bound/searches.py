@@ -210,6 +210,7 @@ class SelectRun(PlanRun):
 
     def __init__(self, bound_plan: BoundSelect, gathered: GatherStatement, context: ReadContext) -> None:
         super().__init__(gathered, context)
+        self.values: list[Value] = []  # of the parameters, as the engine stores them
         self.is_searching = True
         self._bound_plan = bound_plan
         self._top_limit = 0  # of the scan that gives the order for a LIMIT; 0 means all its rows
@@ -218,6 +219,7 @@ class SelectRun(PlanRun):
     def rounds(self) -> Rounds:
         plan = self.gathered.plan
         values = evaluation.stored_values(self.gathered)
+        self.values = values
         wanted = self._choose_limit(values)
         while True:
             self._is_truncated = False

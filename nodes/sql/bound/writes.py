@@ -217,8 +217,8 @@ class ChangeRun(PlanRun):
         if not self._change.is_delete:
             change.added = [row[width:] for row in search.result]
         if (returning := self._change.returning) is not None:
-            values = evaluation.stored_values(self.gathered)
-            self.result = evaluation.select(plan, returning, values, {plan.written[0]: change.added or change.removed})
+            returned = {plan.written[0]: change.added or change.removed}
+            self.result = evaluation.select(plan, returning, search.values, returned)
         deltas = [change, *operators.index_deltas(change)]
         self.checks = operators.checks(self.context, plan, change)
         for step in changes.steps(self.context, deltas, operators.writers):  # noqa: UP028

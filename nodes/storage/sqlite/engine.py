@@ -147,10 +147,7 @@ class SqliteEngine(SqliteStore):
                 self._hidden[table] = spills.hidden_between(self._main, table, 0, UNCOMMITTED)
             except STORAGE_ERRORS as error:
                 raise storage_error(error, self.path) from error
-        for begin, end in self._hidden[table]:
-            if begin <= ts < end:
-                return begin - 1
-        return ts
+        return spills.before_hidden(self._hidden[table], ts)
 
     def last_change(self, table: int) -> int:
         definition = self.table(table)

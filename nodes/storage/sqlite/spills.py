@@ -35,7 +35,6 @@ CREATE TABLE engine_hidden (table_id INTEGER NOT NULL, txn BLOB NOT NULL, begin 
 CREATE TABLE engine_spills (txn BLOB NOT NULL, number INTEGER NOT NULL, table_id INTEGER NOT NULL, ts INTEGER NOT NULL,
     keys BLOB NOT NULL, PRIMARY KEY (txn, number)) STRICT;
 """
-_HIDDEN_FROM = "SELECT begin FROM engine_hidden WHERE table_id = ?1 AND begin <= ?2 AND ?2 < end"
 _OPEN_TABLES = """
 SELECT txn, table_id, (SELECT max(number) FROM engine_spills WHERE txn = hidden.txn) FROM engine_hidden AS hidden
 WHERE end = ? ORDER BY txn, table_id"""
@@ -61,8 +60,15 @@ def _has_tables(connection: SqliteConnection) -> bool:
 def read_timestamp(connection: SqliteConnection, table: int, ts: int) -> int:
     """Returns the timestamp at which a snapshot at `ts` reads the table. Call it in the local transaction that reads
     the rows, after its first statement."""
-    found = list(connection.execute(_HIDDEN_FROM, (table, ts))) if _has_tables(connection) else None
-    return found[0][0] - 1 if found else ts
+    return before_hidden(hidden_between(connection, table, ts, ts), ts)
+
+
+def before_hidden(intervals: list[tuple[int, int]], ts: int) -> int:
+    """Returns `ts`, or the last timestamp before the interval that contains it."""
+    for begin, end in intervals:
+        if begin <= ts < end:
+            return begin - 1
+    return ts
 
 
 def hidden_between(connection: SqliteConnection, table: int, after: int, until: int) -> list[tuple[int, int]]:

@@ -10,14 +10,14 @@ import time
 from collections import Counter
 
 from tests.sql.differential import database_pair
+from tests.sql.fuzz.bound import BoundRound
 from tests.sql.fuzz.code import CodeRound
-from tests.sql.fuzz.inline import InlineRound
 from tests.sql.fuzz.migrations import MigrationRound
 from tests.sql.fuzz.rounds import HISTORY_KEPT_MS, TINY_LIMITS, MismatchError, Round, shortened
 from tests.sql.fuzz.storage import StorageRound
 from tests.support import programs
 
-KINDS = {each.NAME: each for each in (Round, StorageRound, InlineRound, MigrationRound, CodeRound)}
+KINDS = {each.NAME: each for each in (Round, StorageRound, BoundRound, MigrationRound, CodeRound)}
 
 
 def main() -> int:

@@ -102,8 +102,7 @@ class WriteSet:
         for fragment in fragments:
             for table, _ in fragment.tables:
                 if fragment.sql and table in self.tables:
-                    nodes = [lock.key for lock in fragment.locks if lock.table == table and not lock.is_intention]
-                    for node in nodes or [b""]:
+                    for node in fragment.locked_keys(table):
                         for write in self.tables[table].under(node):
                             visible[write] = None
         return list(visible)

@@ -1,5 +1,6 @@
 """The statements of an ordinary Django application need no worker once their plans are known, and its writes in
-autocommit take one round unless that would be wrong. tests/sql/scripts/inline.sql compares the answers with PostgreSQL.
+autocommit take one round unless that would be wrong. tests/sql/scripts/bound_plans.sql
+compares the answers with PostgreSQL.
 """
 
 from __future__ import annotations

@@ -43,8 +43,8 @@ class RowWriteGenerator(WriteGenerator):
         return f"UPDATE {self._target.sql} SET {sets} WHERE {' AND '.join(f'{name} = {old[name]}' for name in key)}"
 
 
-class InlineRound(Round):
-    NAME = "inline"
+class BoundRound(Round):
+    NAME = "bound"
 
     def _execute(self) -> None:
         self._set_up()
