@@ -44,6 +44,8 @@ WIRE_MODULES = ("pgwire/messages.py", "pgwire/settings.py", "pgwire/tokens.py") 
 # The indentation warning would cost gcc half its time on 60 MB of generated C. Hidden symbols can be called directly or
 # inlined, which gives 5 % more transfers.
 FLAGS = ["-Wno-misleading-indentation", "-w", "-fvisibility=hidden", "-fno-semantic-interposition", "-fno-plt"]
+# Half of the generated code handles errors. These move it out of the way, so that the rest needs less of the cache.
+FLAGS += ["-freorder-blocks-algorithm=stc", "-freorder-blocks-and-partition", "-freorder-functions"]
 
 
 def main() -> int:

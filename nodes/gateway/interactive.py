@@ -74,6 +74,7 @@ from txstore.protocol.requests import (
     Results,
     Statement,
     StatementContext,
+    TxnStatus,
 )
 
 MAX_SAVEPOINTS = 100
@@ -340,6 +341,7 @@ class InteractiveTxn:
         if not shards:
             self._end(Reply(self.id, COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
             return
+        at_anchor = self.session.may_commit_at_anchor and attempts.refuse_outdated(self.txn) is None
         attempt = Attempt(
             self.txn,
             self.priority,
@@ -347,12 +349,28 @@ class InteractiveTxn:
             deadline=deadline,
             sender=self._host,
             validate=lambda rows, callback: callback(attempts.refuse_outdated(self.txn)),
-            callback=self._on_outcome,
+            callback=partial(self._on_anchor_answer, deadline) if at_anchor else self._on_outcome,
             last=shards,
             read_only=not self.session.may_have_written,
+            at_anchor=at_anchor,
         )
         attempt.has_all_votes = self.session.has_all_votes
         attempts.begin(attempt)
+
+    def _on_anchor_answer(self, deadline: int, result: Committed | Aborted | Unknown | Unreachable) -> None:
+        """A refusal may come from a deposed leader, while another copy of the last step commits."""
+        if isinstance(result, Aborted):
+            self._registry.gateway.rpc.fence_at_anchor(self.txn, deadline, partial(self._on_anchor_fenced, result))
+        else:
+            self._on_outcome(result)
+
+    def _on_anchor_fenced(self, refused: Aborted, status: TxnStatus | StoreError) -> None:
+        if isinstance(status, StoreError) or status.state not in (COMMITTED, ABORTED):
+            self._on_outcome(Unknown(f"{refused.refusal.shard} has refused the commit, but did not confirm that"))
+        elif status.state == COMMITTED:
+            self._on_outcome(Committed(status.commit_ts, {}, status.commit_ts))
+        else:
+            self._on_outcome(refused)
 
     def _on_outcome(self, result: Committed | Aborted | Unknown | Unreachable) -> None:
         if isinstance(result, Committed):
@@ -440,11 +458,17 @@ class InteractiveTxns:
     # -- calls of clients
 
     def begin(
-        self, user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None], only_waits: bool = False
+        self,
+        user: int,
+        priority: bytes,
+        callback: Callable[[OpenTxnInfo | StoreError], None],
+        only_waits: bool = False,
+        anchor: int = 0,
     ) -> None:
-        Task(self._begin(user, priority, only_waits), callback)
+        """`anchor` is the number of the shard that the transaction is expected to stay on, or 0."""
+        Task(self._begin(user, priority, only_waits, anchor), callback)
 
-    async def _begin(self, user: int, priority: bytes, only_waits: bool) -> OpenTxnInfo:
+    async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int) -> OpenTxnInfo:
         node, constants = ids.node_name(self.host.node), self.host.constants
         if not self.host.is_ready:  # the client can turn to another node only before the transaction begins
             raise Unavailable(f"{node} is still copying the catalog; nothing happened")
@@ -457,7 +481,7 @@ class InteractiveTxns:
         if user and not only_waits and len(self.open) >= limit and self._open_count(user) >= limit:
             reason = f"this user has {limit} transactions open at {node}, which is the limit: end one of them"
             raise TooManyRequests(f"{reason}; nothing happened", constants.interactive_idle_ms // 1000)
-        txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user)
+        txn = self.attempts.new_txn_id(self.attempts.choose_coordinator(), user, anchor)
         self.open[txn] = InteractiveTxn(self, txn, priority or ids.priority_of(txn))
         self.open[txn].only_waits = only_waits
         return OpenTxnInfo(ids.to_text(txn), constants.interactive_idle_ms, constants.txn_timeout_ms)

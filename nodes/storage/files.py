@@ -8,6 +8,9 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+# Linux caches a write in units as large as that write, and a later sync of a few bytes walks over its whole unit.
+WRITE_BYTES = 64 << 10
+
 
 class FileSystem:
     """Every method that touches the disk may raise OSError."""
@@ -45,7 +48,7 @@ class FileSystem:
         """Writes all of `data` at `offset`."""
         rest = memoryview(data)
         while rest:
-            written = os.pwrite(fd, rest, offset)
+            written = os.pwrite(fd, rest[:WRITE_BYTES], offset)
             rest, offset = rest[written:], offset + written
 
     def remove(self, path: Path) -> None:

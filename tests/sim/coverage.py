@@ -107,6 +107,7 @@ TRANSACTIONS = (
     "snapshot waited for those in flight",
     "snapshot too old",
     "interactive transaction committed",
+    "interactive transaction committed in one phase",
     "interactive transaction that only read committed",
     "interactive transaction lost",
     "row that SKIP LOCKED left out",

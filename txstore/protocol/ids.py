@@ -5,7 +5,8 @@ gateway generates a transaction id of 25 bytes for every *attempt* (docs/archite
 
     time 8 | node 1 | boot 3 | counter 5 | owner 3 | commit group 2 | cluster 3        all big-endian
 
-`time` is oracle time. `commit_group` is the one group that can commit the attempt and keeps its outcome. `owner` is the
+`time` is oracle time. `commit_group` is the group that commits the attempt and keeps its outcome. Beside a coordinator
+group, it may name an *anchor*: a shard that does so instead if it is the only one (decision 031). `owner` is the
 user who began it, or 0 for a program with the cluster secret. A transaction's *priority* is derived from the first 20
 bytes of its first id (nodes/core/txn/priorities.py), so priorities are unique and compare as bytes.
 
@@ -34,6 +35,9 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 MAX_NODE = 255  # a node's number is one byte
 MAX_USER = (1 << 24) - 1  # a user's number is three bytes
+MAX_ANCHOR = 0x7FF  # the code of a coordinator group has eleven unused bits
+_COORDINATOR_BIT = 0x8000
+_ANCHOR_SHIFT = 4
 
 
 def node_name(node: int) -> str:
@@ -43,25 +47,29 @@ def node_name(node: int) -> str:
 @functools.cache
 def group_code(group: str) -> int:
     """Encodes a commit group in the two bytes of an id: `c2` is 0x8002, and `s3` is 3."""
-    return int(group[1:]) | (0x8000 if group[0] == "c" else 0)
+    return int(group[1:]) | (_COORDINATOR_BIT if group[0] == "c" else 0)
 
 
 def group_name(code: int) -> str:
     """Inverts `group_code`."""
-    return f"c{code & 0x7FFF}" if code & 0x8000 else f"s{code}"
+    return f"c{code & 0x7FFF}" if code & _COORDINATOR_BIT else f"s{code}"
 
 
 def new_txn_id(
-    time: int, node: int, boot: int, counter: int, commit_group: str, cluster: bytes, owner: int = 0
+    time: int, node: int, boot: int, counter: int, commit_group: str, cluster: bytes, owner: int = 0, anchor: int = 0
 ) -> bytes:
-    """Builds an id. It includes the first 3 bytes of the `cluster` id."""
+    """Builds an id. It includes the first 3 bytes of the `cluster` id. `anchor` is the number of a user shard, or 0.
+    One above MAX_ANCHOR is left out."""
+    groups = group_code(commit_group)
+    if groups & _COORDINATOR_BIT and anchor <= MAX_ANCHOR:
+        groups |= anchor << _ANCHOR_SHIFT
     return (
         time.to_bytes(8, "big")
         + node.to_bytes(1, "big")
         + boot.to_bytes(3, "big")
         + counter.to_bytes(5, "big")
         + owner.to_bytes(3, "big")
-        + group_code(commit_group).to_bytes(2, "big")
+        + groups.to_bytes(2, "big")
         + cluster[:3]
     )
 
@@ -85,13 +93,20 @@ def max_id_at(time: int) -> bytes:
 
 
 def commit_group_of(txn: bytes) -> str:
-    return _commit_group(txn[20:22])
+    return _groups(txn[20:22])[0]
+
+
+def anchor_of(txn: bytes) -> str:
+    """Returns the shard that may commit the transaction in place of its coordinator group, or ""."""
+    return _groups(txn[20:22])[1]
 
 
 @functools.cache
-def _commit_group(code: bytes) -> str:
-    """Caches the name, because one transfer needs it nine times."""
-    return group_name(int.from_bytes(code, "big"))
+def _groups(encoded: bytes) -> tuple[str, str]:
+    """Caches the names, because one transfer needs them nine times."""
+    code = int.from_bytes(encoded, "big")
+    anchor = code >> _ANCHOR_SHIFT & MAX_ANCHOR if code & _COORDINATOR_BIT else 0
+    return group_name(code - (anchor << _ANCHOR_SHIFT)), f"s{anchor}" if anchor else ""
 
 
 @functools.cache

@@ -367,7 +367,7 @@ class RaftReplica(ReplicatedLog):
 
     @property
     def needs_snapshot(self) -> bool:
-        return self.delivered_slot < self.log.base.slot
+        return self.delivered_slot < self.log.first_slot - 1
 
     @property
     def first_slot(self) -> int:

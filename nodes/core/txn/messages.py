@@ -11,7 +11,7 @@ A transaction's *commit group* decides it and keeps its outcome. That is a coord
       │ Outcome ─────────> EndTxn in its log
       │                    Acknowledge ─────────> DoneTxns in its log
       │
-      │ Execute(COMMIT) ─> locks, evaluate, oracle, CommitTxn in its log   (one shard, its own commit group)
+      │ Execute(COMMIT) ─> locks, evaluate, oracle, CommitTxn in its log   (one shard: commit group or anchor)
       │ <──────── Finished
       │
       │ Execute(CONFIRM) > read index, then release the locks              (interactive, wrote nothing)
@@ -90,7 +90,8 @@ class Voted(msgspec.Struct, array_like=True, tag=2):
 class StepResponse(msgspec.Struct, array_like=True, tag=24):
     """Answers a `step` of an interactive transaction. The step changed nothing if `error` is set, or if `version`
     >= 0 reports a stale plan. `incarnation` identifies this incarnation of the transaction by this leader.
-    `is_prepared` is a vote, which counts until the gateway sends another step."""
+    `is_prepared` is a vote, which counts until the gateway sends another step. If it `may_spill`, the next step may
+    move writes to the store, and only a prepare can commit those."""
 
     txn: bytes
     shard: str
@@ -100,6 +101,7 @@ class StepResponse(msgspec.Struct, array_like=True, tag=24):
     error: ErrorInfo | None = None
     version: int = -1
     is_prepared: bool = False
+    may_spill: bool = False
 
 
 class Finished(msgspec.Struct, array_like=True, tag=3):

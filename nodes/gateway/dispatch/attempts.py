@@ -115,10 +115,12 @@ class AttemptRegistry:
         reachable = [node for node in voters if self._host.is_connected(node)]
         return self._host.leader_of(group) in reachable and 2 * len(reachable) > len(voters)
 
-    def new_txn_id(self, commit_group: str, user: int) -> bytes:
+    def new_txn_id(self, commit_group: str, user: int, anchor: int = 0) -> bytes:
         self._counter += 1
         host = self._host
-        return ids.new_txn_id(self.newest_ts, host.node, host.boot, self._counter, commit_group, host.cluster_id, user)
+        return ids.new_txn_id(
+            self.newest_ts, host.node, host.boot, self._counter, commit_group, host.cluster_id, user, anchor
+        )
 
     def begin(self, attempt: Attempt) -> None:
         self.running[attempt.txn] = attempt

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from functools import partial
 from typing import Any, ClassVar
 
 from nodes.core.host import GATEWAY
 from nodes.core.membership import MembershipCommand
+from nodes.core.txn.entries import FENCED
 from nodes.core.txn.messages import (
     CatalogVersionRequest,
     CatalogVersionResponse,
@@ -35,7 +35,7 @@ from nodes.core.txn.messages import (
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.host import GatewayHost
 from nodes.gateway.base.ownership import SYSTEM_USER, key_of, ownership_error
-from nodes.gateway.base.tasks import Task, deadline_after
+from nodes.gateway.base.tasks import Future, Task, deadline_after
 from nodes.gateway.dispatch.idempotency import status_of_key
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.messages import (
@@ -57,6 +57,7 @@ from txstore.protocol.requests import (
     ABORTED,
     ACTIVE,
     COMMITTED,
+    EXPIRED,
     UNDECIDED,
     Leadership,
     NodeRemovals,
@@ -339,11 +340,18 @@ class TxnStatusRpc(Rpc):
     response_type = TxnStatusResponse
 
     def __init__(
-        self, host: GatewayHost, request_id: int, txn: bytes, fence: bool, deadline: int, callback: RpcCallback
+        self,
+        host: GatewayHost,
+        request_id: int,
+        group: str,
+        txn: bytes,
+        fence: bool,
+        deadline: int,
+        callback: RpcCallback,
     ) -> None:
         self._txn = txn
         message = TxnStatusRequest(request_id, txn, host.node, fence)
-        super().__init__(host, ids.commit_group_of(txn), message, deadline, callback)
+        super().__init__(host, group, message, deadline, callback)
 
     def is_from_leader(self, message: TxnStatusResponse) -> bool:
         return message.state != ""
@@ -424,55 +432,64 @@ class RpcClient:
             return
 
         deadline = self._deadline(timeout_ms)
-        if fence:
-            ticks = min(GATEWAY_TICKS, int((deadline - self._host.now) * GATEWAY_SHARE))
-            self._query_gateway(
-                txn, True, ticks, lambda gateway_status, _: self._fence(txn, gateway_status, deadline, callback)
-            )
-        else:
-            self._query_commit_group(txn, False, deadline, callback, partial(self._on_undecided, txn, callback))
+        Task(self._fence(txn, deadline) if fence else self._status(txn, deadline), callback)
 
-    def _on_undecided(self, txn: bytes, callback: StatusCallback, status: TxnStatus) -> None:
-        self._query_gateway(txn, False, GATEWAY_TICKS, lambda response, _: callback(_combine_status(status, response)))
+    def fence_at_anchor(self, txn: bytes, deadline: int, callback: StatusCallback) -> None:
+        """Only the gateway of a one-phase commit knows that the coordinator group need not be asked."""
+        Task(self._ask_group(ids.anchor_of(txn), txn, True, deadline), callback)
 
-    def _fence(
-        self, txn: bytes, gateway_status: GatewayStatusResponse, deadline: int, callback: StatusCallback
-    ) -> None:
-        """Fences at the commit group, unless the originating gateway reports that the transaction has
-        committed."""
+    async def _status(self, txn: bytes, deadline: int) -> TxnStatus:
+        status = await self._find_decision(txn, False, deadline)
+        if status.state == UNDECIDED:
+            return _combine_status(status, await self._ask_gateway(txn, False, GATEWAY_TICKS))
+        return status
+
+    async def _fence(self, txn: bytes, deadline: int) -> TxnStatus:
+        """Fences at the gateway first, which alone knows of a commit that has changed nothing."""
+        ticks = min(GATEWAY_TICKS, int((deadline - self._host.now) * GATEWAY_SHARE))
+        gateway_status = await self._ask_gateway(txn, True, ticks)
         is_committed = gateway_status.state == COMMITTED
-        self._query_commit_group(
-            txn, not is_committed, deadline, callback, lambda status: callback(_combine_status(status, gateway_status))
-        )
+        if is_committed or gateway_status.state == ABORTED:  # no anchor will be asked to commit it
+            status = await self._ask_group(ids.commit_group_of(txn), txn, not is_committed, deadline)
+        else:
+            status = await self._find_decision(txn, True, deadline)
+        return _combine_status(status, gateway_status) if status.state == UNDECIDED else status
 
-    def _query_commit_group(
-        self, txn: bytes, fence: bool, deadline: int, callback: StatusCallback, undecided: Callable[[TxnStatus], None]
-    ) -> None:
-        """Calls `undecided(status)` instead of `callback` if the commit group has no decision."""
+    async def _find_decision(self, txn: bytes, fence: bool, deadline: int) -> TxnStatus:
+        """Asks the groups that may have committed the transaction (decision 031).
 
-        def on_status(status: TxnStatus | None, error: StoreError | None) -> None:
-            if status is None:
-                callback(error or Unavailable("the status was not asked for"))
-            elif status.state == UNDECIDED:
-                undecided(status)
-            else:
-                callback(status)
-
-        def on_shard(found: int | StoreError) -> None:
-            if isinstance(found, NotFound):  # an id names a child only after the split, so a recovery has undone that
-                callback(TxnStatus(ids.to_text(txn), ABORTED, DID_NOT_HAPPEN, 0, f"{group} was lost in a recovery"))
-            else:
-                self._start(TxnStatusRpc, (txn, fence), deadline, on_status)
-
+        An abort at the anchor decides nothing, because a two-phase commit need not include that shard. The coordinator
+        group is fenced last, so its fence shows that no commit can follow. But the anchor may have forgotten one."""
         group = ids.commit_group_of(txn)
+        anchor = ids.anchor_of(txn)
+        status = await self._ask_group(group, txn, fence and not anchor, deadline)
+        had_two_phases = status.state in (COMMITTED, ABORTED) and status.reason != FENCED
+        if not anchor or had_two_phases:
+            return status
+        at_anchor = await self._ask_group(anchor, txn, fence, deadline)
+        if at_anchor.state == COMMITTED:
+            return at_anchor
+        if fence:
+            status = await self._ask_group(group, txn, True, deadline)
+        return at_anchor if at_anchor.state == EXPIRED and status.state != COMMITTED else status
+
+    async def _ask_group(self, group: str, txn: bytes, fence: bool, deadline: int) -> TxnStatus:
         code = ids.group_code(group)
         if group[0] == "s" and self._host.shards.nearest_known(code) != code:
-            Task(self._reads.find_shard(group, deadline), on_shard)
-        else:
-            on_shard(code)
+            try:
+                await self._reads.find_shard(group, deadline)
+            except NotFound:  # an id names a child only after the split, so a recovery has undone that
+                return TxnStatus(ids.to_text(txn), ABORTED, DID_NOT_HAPPEN, 0, f"{group} was lost in a recovery")
+            except StoreError:
+                pass  # the request then times out, with an error that leaves the outcome open
+        status: Future[TxnStatus] = Future()
+        self._start(TxnStatusRpc, (group, txn, fence), deadline, status.resolve)
+        return await status
 
-    def _query_gateway(self, txn: bytes, fenced: bool, ticks: int, callback: RpcCallback) -> None:
-        self._start(GatewayStatusRpc, (txn, fenced), self._host.now + ticks, callback)
+    def _ask_gateway(self, txn: bytes, fenced: bool, ticks: int) -> Future[GatewayStatusResponse]:
+        response: Future[GatewayStatusResponse] = Future()
+        self._start(GatewayStatusRpc, (txn, fenced), self._host.now + ticks, response.resolve)
+        return response
 
     def _status_of_key(
         self, text: str, user: int, fence: bool, since: int, timeout_ms: int, callback: StatusCallback

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from msgspec import Raw, msgpack
@@ -31,12 +32,14 @@ from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.postgres.worker import PlanStatements
 from nodes.sql.binding import LONG_KEY, Binder
 from nodes.sql.bound.evaluation import FALLBACKS
-from nodes.sql.plan import BoundStatement, Plan, PreparedRequest
+from nodes.sql.bound.writes import UpdateRun
+from nodes.sql.gather.reads import ReadContext
+from nodes.sql.plan import BoundStatement, BoundUpdate, Plan, PreparedRequest
 from nodes.sql.prepare import CatalogLookup, PlanCache, check_reserved_table, has_long_values, key_of, prepare
 from nodes.sql.privileges import DENIED_WRITE
 from nodes.sql.schema import Fragment, ShardRows
 from nodes.sql.shard_map import ShardMap
-from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
+from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded, length_of
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import MergeRows, decode_rows, results_too_large
 from txstore.errors import StoreError, Unavailable, internal_error
@@ -187,6 +190,21 @@ class StatementProcessor:
         """Returns the shard for work that any shard could do. The gateways use different ones."""
         live = self._host.shards.live
         return f"s{live[(self._host.node - 1) % len(live)]}"
+
+    def guess_shard(self, statement: Statement, user: int) -> int:
+        """Returns the number of the only user shard that a statement with a known plan names, or else 0."""
+        shards = self._host.shards
+        if len(shards.live) == 1:
+            return shards.live[0]
+        statements = [replace(statement)]
+        prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
+        if prepared is None or not prepared.bounds:
+            return 0
+        bound = prepared.bounds[0]
+        if (gathered := bound.gathered) is not None and isinstance(plan := gathered.plan.bound_plan, BoundUpdate):
+            update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, ReadContext(0, shards)))
+            return 0 if update is None else ids.group_code(update.shard)
+        return next(iter(bound.fragments)) if len(bound.fragments) == 1 else 0
 
     def clock_us(self) -> int:
         return self._host.env.clock_us()

@@ -86,13 +86,13 @@ def check_status(model: ReferenceModel, txn: bytes, status: TxnStatus) -> None:
     elif status.state == ABORTED:
         require(txn not in model.committed, "3 one decision", f"{txn.hex()} was reported as aborted but is committed")
     elif status.state == EXPIRED:
-        commit_group = model.shards.get(ids.commit_group_of(txn))
-        horizon = (
-            commit_group.watermarks.outcome_horizon
-            if commit_group is not None
-            else model.gc_watermarks.get(ids.commit_group_of(txn), 0)
-        )
-        is_valid = ids.time_of(txn) <= horizon
+        horizons = [
+            model.shards[group].watermarks.outcome_horizon
+            if group in model.shards
+            else model.gc_watermarks.get(group, 0)
+            for group in (ids.commit_group_of(txn), ids.anchor_of(txn))
+        ]
+        is_valid = ids.time_of(txn) <= max(horizons)
         require(is_valid, "3 one decision", f"{txn.hex()} was reported as expired, but no watermark has passed it")
 
 

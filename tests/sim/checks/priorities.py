@@ -34,7 +34,7 @@ class PriorityMonitor:
         begin = interactive.begin
 
         def watched(
-            user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None], *options: bool
+            user: int, priority: bytes, callback: Callable[[OpenTxnInfo | StoreError], None], *options: int
         ) -> None:
             sent_at = cluster.timeline.now
 

@@ -35,6 +35,7 @@ from nodes.core.txn.messages import KeyBinding, KeyRecord
 from nodes.sql import keys
 from nodes.sql.schema import CATALOG_TABLE, SHARD_SLOTS, Change, Ddl, Image, TableDef, as_change
 from tests.sim.checks.lock_tree import lock_paths, may_write
+from tests.sim.coverage import count
 from tests.sim.env.timeline import MS, Timeline
 from txstore.protocol import ids
 
@@ -214,10 +215,13 @@ class ShardModel:
         if entry.txn in self.outcomes or self._is_late(entry.txn):
             return
         require(
-            ids.commit_group_of(entry.txn) == self.group,
+            self.group in (ids.commit_group_of(entry.txn), ids.anchor_of(entry.txn)),
             "3 one decision",
             f"{self.group} commits an id of another commit group",
         )
+        require(entry.txn not in self.model.decisions, "3 one decision", f"{self.group} commits a decided id")
+        if ids.anchor_of(entry.txn):
+            count("interactive transaction committed in one phase")
         self._check_locks(entry)
         if entry.commit_ts:
             self.model.on_committed(entry.txn, entry.commit_ts, [self.group])

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from nodes.sql.keys import shard_slot
 from tests.sim.checks.reference_model import require
 from tests.sim.coverage import count
 from tests.sim.env.timeline import MS, SECOND
@@ -143,6 +144,9 @@ class SessionClient:
         self.savepoints: dict[str, int] = {}  # savepoint -> the number of steps before it
         self.balances_read: dict[int, int] = {}
         self.hot = rng.sample(range(ACCOUNTS), 3)
+        self.is_anchored = number % 3 != 0  # as in an SQL session
+        if number % 3 == 1:  # it mostly stays on its anchor
+            del self.hot[1:]
         self.operation: Operation | None = None
         self.script: Steps = []  # if set, the client runs only these steps and then waits
 
@@ -153,7 +157,8 @@ class SessionClient:
         driver = process.driver
 
         def send() -> None:
-            driver.gateway.interactive.begin(0, b"", callback)
+            anchor = driver.shards.shard_of(shard_slot(("INT",), (self.hot[0],))) if self.is_anchored else 0
+            driver.gateway.interactive.begin(0, b"", callback, False, anchor)
             driver.wake()
 
         def callback(begun: OpenTxnInfo | StoreError) -> None:

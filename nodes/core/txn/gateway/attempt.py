@@ -149,7 +149,8 @@ class Attempt:
     later, a Refused (`expect_rows` across shards), a KeyBinding (the commit group is then a coordinator group even for
     one shard), or None. An interactive transaction passes its final step for each shard in `last`, and `read_only` if
     it never wrote. If it `orders_errors`, a statement that fails on several shards gets the error of the first part.
-    If it `has_all_votes`, a step has prepared every shard (session.py).
+    If it `has_all_votes`, a step has prepared every shard (session.py). If it commits `at_anchor`, the caller must
+    confirm Aborted by a fence, because a shard refuses steps without an entry.
     """
 
     def __init__(
@@ -164,10 +165,11 @@ class Attempt:
         last: Mapping[str, FinalStep] = {},
         read_only: bool = False,
         lock_timeout_ms: int = 0,
+        at_anchor: bool = False,
     ) -> None:
         self.txn = txn
         self.priority = priority
-        self.commit_group = ids.commit_group_of(txn)
+        self.commit_group = ids.anchor_of(txn) if at_anchor else ids.commit_group_of(txn)
         self.deadline = deadline
         self.state = EXECUTING
         self.begun_at = sender.now
@@ -340,7 +342,7 @@ class Attempt:
     # -- time
 
     def tick(self) -> None:
-        if self._sender.now >= self.deadline:
+        if self.state != DONE and self._sender.now >= self.deadline:
             self._on_deadline()
         elif self.state == EXECUTING:
             for shard in self._pending_shards():

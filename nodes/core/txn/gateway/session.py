@@ -2,7 +2,7 @@
 
     OPEN ── run ──> RUNNING ── all shards respond ──> OPEN
      │                 └── refused, lost, out of time ──> DONE: rolled back on all shards
-     └── commit: an Attempt (attempt.py) goes on from `shards`, with PREPARE as the last step of each shard, or CONFIRM
+     └── commit: an Attempt (attempt.py) goes on from `shards`, with PREPARE, COMMIT or CONFIRM as the last step
 
 A step sends one message to each shard that its statements touch, and resends it until it is answered. Each message
 names the last step that the shard must keep, so a step that failed on any shard leaves no changes on the others.
@@ -78,6 +78,7 @@ class TxnSession:
         self._restart = 0
         self._prepares = self._is_giving_way = False
         self.may_have_written = False  # covers all shards, and stays set if the write is undone
+        self._needs_two_phases = False  # a shard may have prepared or spilled, even if that was undone
         self.shards: dict[str, ShardSteps] = {}
         self.savepoints: dict[str, dict[str, int]] = {}  # name -> the step to keep at each shard
         self._commit_group = commit_group
@@ -106,6 +107,7 @@ class TxnSession:
         assert self.state == OPEN, "the session must be open, with no step running"
         self.state, self._deadline, self._step_shards, self._callback = RUNNING, deadline, list(parts), callback
         self._restart, self._prepares = restart, prepares
+        self._needs_two_phases |= prepares
         self._is_giving_way = False
         for shard, fragments in parts.items():
             self.statement_shards[shard] = None
@@ -139,6 +141,7 @@ class TxnSession:
         if progress.incarnation not in (0, message.incarnation):
             return
         progress.incarnation, progress.holder, progress.response = message.incarnation, sender, message
+        self._needs_two_phases |= message.may_spill
         self._sender.trace_event(trace_events.STEP_DONE, self.txn, message.shard, message.step)
         self._on_answered()
 
@@ -181,6 +184,8 @@ class TxnSession:
     def abort_if_split(self, retired: tuple[int, ...]) -> None:
         """A shard splits only without transactions. So it had lost this one's writes and locks, and its children would
         answer without them. Does nothing while a step runs."""
+        if not retired:
+            return
         for shard in self.shards:
             if self.state == OPEN and ids.group_code(shard) in retired:
                 reason = f"its state at {shard} was lost, and that shard has split"
@@ -259,6 +264,11 @@ class TxnSession:
     @property
     def has_all_votes(self) -> bool:
         return all(each.response is not None and each.response.is_prepared for each in self.shards.values())
+
+    @property
+    def may_commit_at_anchor(self) -> bool:
+        """Returns whether one phase is enough. After a prepare, the coordinator may have decided to abort."""
+        return list(self.shards) == [ids.anchor_of(self.txn)] and self.may_have_written and not self._needs_two_phases
 
     def roll_back(self) -> None:
         """Aborts on all shards. This is final, because no commit was or will be proposed for the id."""

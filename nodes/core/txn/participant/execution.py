@@ -366,7 +366,7 @@ class Participant:
             self._append(active, encode(lock_planning.prepare_entry(active, self._held_by(active))))
         elif active.finish == KEEP_OPEN:
             self.interactive.done(active)
-        elif active.images or active.ddl is not None:
+        elif active.images or active.ddl is not None or active.step:  # a fence must find the commit of steps
             active.transition(TIMESTAMPING)
             self.host.timestamp(lambda ts: self._on_timestamp(active, ts))
         elif any(fragment.writes for fragment in active.fragments):
@@ -697,6 +697,7 @@ class StepRunner:
           │ Execute(PREPARE, 3, keep 2) >  PrepareTxn in its log, like any other participant
           │ <────────────── Voted
           │
+          │ Execute(COMMIT, 3, keep 2) ─>  or, if its anchor is its only shard: oracle, CommitTxn (decision 031)
           │ Execute(CONFIRM, 3, keep 2) >  or, if it wrote on no shard: read index, then release the locks
           │ <────────────── Finished
 
@@ -802,8 +803,9 @@ class StepRunner:
         elif active.finish == CONFIRM:
             self._confirm(active)
         else:
+            assert active.finish == PREPARE or active.txn not in self._participant.state.spilled, "spills need EndTxn"
             active.rows = []
-            active.images = []
+            active.images = active.writes.images() if active.finish == COMMIT else []
             self._participant.finish(active)
 
     # -- tentative prepares
@@ -834,6 +836,7 @@ class StepRunner:
         active.writes.end_step(active.step, spills, ddl)
         response = StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows)
         response.is_prepared = active.prepares
+        response.may_spill = ddl is not None or self._participant.spiller.may_spill_rows(active)
         self._end_step(active, response)
 
     def failed(self, active: ActiveTxn, refusal: Refused) -> None:

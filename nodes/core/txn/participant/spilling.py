@@ -73,9 +73,12 @@ class Spiller:
 
     # -- the end of a step
 
+    def may_spill_rows(self, active: ActiveTxn) -> bool:
+        return _weight(active.writes.tables.values()) > min(KEPT_ROWS, SPILL_ROWS)
+
     def check_room(self, active: ActiveTxn) -> ErrorInfo | None:
         """Returns an error if the transaction may have to spill, and this shard cannot."""
-        if self._host.refusal is None or _weight(active.writes.tables.values()) <= min(KEPT_ROWS, SPILL_ROWS):
+        if self._host.refusal is None or not self.may_spill_rows(active):
             return None
         return copy(self._host.refusal)
 

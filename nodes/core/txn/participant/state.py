@@ -197,7 +197,8 @@ class ShardState:
         return self._write_buffer.has_spilled_ddl
 
     def is_commit_group_of(self, txn: bytes) -> bool:
-        return ids.commit_group_of(txn) == self.group
+        """Returns whether this shard may decide the transaction, and so must keep its outcome for clients."""
+        return ids.commit_group_of(txn) == self.group or ids.anchor_of(txn) == self.group
 
     def is_too_old(self, txn: bytes) -> bool:
         """Returns whether this id is too old to be started here."""

@@ -101,15 +101,17 @@ class Requester:
 
     # -- interactive transactions
 
-    async def begin(self, timeout_ms: int, priority: bytes = b"", only_waits: bool = False) -> InteractiveTxn:
+    async def begin(
+        self, timeout_ms: int, priority: bytes = b"", only_waits: bool = False, anchor: int = 0
+    ) -> InteractiveTxn:
         horizon = self.gateway.attempts.newest_ts - at_ms(self.gateway.host.constants.txn_timeout_ms)
         if priority and ids.time_of(priority) < horizon:
             priority = b""
-        return await with_restarts(partial(self._begin, priority, only_waits), _Tries(self, timeout_ms).pause)
+        return await with_restarts(partial(self._begin, priority, only_waits, anchor), _Tries(self, timeout_ms).pause)
 
-    async def _begin(self, priority: bytes, only_waits: bool) -> InteractiveTxn:
+    async def _begin(self, priority: bytes, only_waits: bool, anchor: int) -> InteractiveTxn:
         begun: Future[InteractiveTxn] = Future()
-        self.gateway.interactive.begin(self.user, priority, partial(self._on_begun, begun), only_waits)
+        self.gateway.interactive.begin(self.user, priority, partial(self._on_begun, begun), only_waits, anchor)
         txn: InteractiveTxn = await self.wait(begun)
         return txn
 

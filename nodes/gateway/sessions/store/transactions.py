@@ -185,7 +185,7 @@ class Transactions:
         _check_size([statement])
         try:
             self.interrupts.begin_request()
-            txn = block.txn or await self._begin(block)
+            txn = block.txn or await self._begin(block, statement)
             if block.savepoints:
                 await self._prepare_savepoints(block, txn, statement)
             return decoded(await self.interrupts.wait(self._call(txn, RUN, [statement])))
@@ -198,10 +198,11 @@ class Transactions:
                 block.abort_reason = sql_error("40000", reason)
             raise command.locate_error(error) from None
 
-    async def _begin(self, block: TransactionBlock) -> InteractiveTxn:
+    async def _begin(self, block: TransactionBlock, first: Statement) -> InteractiveTxn:
         priority = self._priority
         self._priority = b""
-        block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority)
+        anchor = self.requester.gateway.statements.guess_shard(first, self.user.account.id)
+        block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority, anchor=anchor)
         self.begun_count += 1
         self.interrupts.check_request()
         return txn
