@@ -6,6 +6,7 @@ import fcntl
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 # Linux caches a write in units as large as that write, and a later sync of a few bytes walks over its whole unit.
@@ -19,6 +20,10 @@ class FileSystem:
         """Starts the writer thread."""
         thread = threading.Thread(target=run, name="journal", daemon=True)
         thread.start()
+        # Otherwise it preempts the event loop that has woken it, only to wait for that one's interpreter lock.
+        if thread.native_id is not None and os.sched_getscheduler(0) == os.SCHED_OTHER:
+            with suppress(OSError):
+                os.sched_setscheduler(thread.native_id, os.SCHED_BATCH, os.sched_param(0))
         return thread
 
     def lock(self, directory: Path) -> int:

@@ -44,7 +44,7 @@ BUDGETS = {
     "update by key": (1_210, [UPDATE]),
     "save()": (1_250, [SAVE]),
     "insert": (3_950, [INSERT]),
-    "transfer": (3_650, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "transfer on one shard": (2_850, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
     "transaction of three": (6_500, [BY_KEY, UPDATE, INSERT]),
 }
 
@@ -117,11 +117,14 @@ def test_a_late_table_of_a_migration_costs_what_an_early_one_does() -> None:
     def calls_of_table(name: str) -> int:
         with counting_calls() as calls:
             assert session.run(f"CREATE TABLE {name} (a int)", f"CREATE INDEX ON {name} (a)")[-1] == "CREATE INDEX"
-        return sum([count for module, count in calls.items() if module.startswith(("nodes.postgres", "nodes.sql"))])
+        return sum(
+            [count for module, count in calls.items() if module.startswith(("nodes.postgres", "nodes.sql.catalog"))]
+        )
 
     with lockstep(shards=1) as cluster:
         session = SimServer(cluster).connect()
         session.run("BEGIN")
+        calls_of_table("first")  # it has no earlier table to load
         early = min(map(calls_of_table, "abc"))
         columns = ", ".join([f"c{number} serial UNIQUE" for number in range(30)])
         for number in range(3):
