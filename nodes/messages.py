@@ -302,6 +302,7 @@ class GatewayStatusResponse(msgspec.Struct, array_like=True, tag=86):
     request_id: int
     state: str
     reason: str = ""
+    has_two_phases: bool = False  # its commit has begun, and not at its anchor
 
 
 class SplitRequest(msgspec.Struct, array_like=True, tag=240):

@@ -562,7 +562,9 @@ class InteractiveTxns:
     def state_of(self, txn: bytes) -> GatewayStatusResponse | None:
         """Returns the state of an open or recent transaction (with request id 0), or None if it is unknown."""
         if txn in self.open:
-            return GatewayStatusResponse(0, ACTIVE, f"it is open at {ids.node_name(self.host.node)}")
+            attempt = self.attempts.running.get(txn)
+            has_two_phases = attempt is not None and attempt.commit_group != ids.anchor_of(txn)
+            return GatewayStatusResponse(0, ACTIVE, f"it is open at {ids.node_name(self.host.node)}", has_two_phases)
         result = self._outcomes.get(txn)
         if isinstance(result, StoreError) and result.info.outcome == DID_NOT_HAPPEN:
             return GatewayStatusResponse(0, ABORTED, result.info.message)

@@ -11,7 +11,7 @@ from functools import partial
 from unittest.mock import patch
 
 from nodes.core.raft.messages import Append
-from nodes.core.txn.messages import ENDED, Execute, Finished, Refused
+from nodes.core.txn.messages import ENDED, Execute, Finished, Outcome, Refused
 from nodes.core.txn.participant import spilling
 from nodes.messages import GatewayStatusRequest
 from nodes.sql.keys import shard_slot
@@ -117,9 +117,31 @@ def test_a_fence_stops_two_phases_without_the_anchor() -> None:
         block.session.run(ADD.format(FAR))
         block.begin_commit(Append)
         block.cluster.isolate(3, "s2")
-        block.cluster.dropped = ()
+        block.cluster.dropped = (GatewayStatusRequest,)
         assert block.status(fence=True) == ABORTED
         assert block.cluster.leader_of(ids.commit_group_of(block.txn)).machine.state.decision(block.txn) is not None
+
+
+def test_two_phases_can_be_fenced_while_the_anchor_does_not_answer() -> None:
+    with open_block() as block:
+        block.session.run(ADD.format(FAR))
+        with patch.object(block.cluster.leader_of("s1").machine, "receive"):
+            block.begin_commit()
+            assert block.status(fence=True) == ABORTED
+
+
+def test_a_read_goes_on_waiting_for_a_prepared_transaction_whose_anchor_gets_a_late_fence() -> None:
+    with open_block() as block:
+        block.session.run(ADD.format(FAR))
+        block.begin_commit(Outcome)
+        assert block.session.answers() == ["COMMIT"]
+        reader = SimServer(block.cluster).connect()
+        reader.send("SELECT sum(n) FROM t")
+        block.cluster.run(100 * MS)
+        block.gateway.rpc.fence_at_anchor(block.txn, block.gateway.host.now + 100, lambda status: None)
+        block.cluster.run(100 * MS)
+        block.cluster.dropped = ()
+        assert reader.answers()[0] == ["2"]
 
 
 def test_a_refusal_of_a_deposed_leader_does_not_hide_the_commit() -> None:

@@ -23,6 +23,7 @@ from psycopg.sql import Composable
 
 from txstore.protocol.classifier import is_transaction_boundary
 
+_ORDINARY = ("SELECT ", "INSERT ", "UPDATE ", "DELETE ", "SET ")  # these need not be scanned
 DEADLOCK = (
     "deadlock detected between databases: this transaction was the youngest and was aborted; nothing happened."
     " Run it again, as the decorator does by itself"
@@ -42,7 +43,8 @@ class StatementTracker:
         """Runs a statement with its label, as an `execute_wrapper` of Django's connections."""
         if isinstance(sql, Composable):
             sql = sql.as_string(context["connection"].connection)
-        if is_transaction_boundary(sql):  # Django's own savepoints go through the same cursors
+        # Django's own savepoints go through the same cursors.
+        if not sql.startswith(_ORDINARY) and is_transaction_boundary(sql):
             message = f"{sql.strip()!r} is not allowed within distributed_atomic, which commits all databases together"
             raise transaction.TransactionManagementError(f"{message}; the statement was not executed")
         self.since = time.monotonic()

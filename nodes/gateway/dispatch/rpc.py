@@ -449,7 +449,7 @@ class RpcClient:
         ticks = min(GATEWAY_TICKS, int((deadline - self._host.now) * GATEWAY_SHARE))
         gateway_status = await self._ask_gateway(txn, True, ticks)
         is_committed = gateway_status.state == COMMITTED
-        if is_committed or gateway_status.state == ABORTED:  # no anchor will be asked to commit it
+        if is_committed or gateway_status.state == ABORTED or gateway_status.has_two_phases:  # no anchor commits it
             status = await self._ask_group(ids.commit_group_of(txn), txn, not is_committed, deadline)
         else:
             status = await self._find_decision(txn, True, deadline)

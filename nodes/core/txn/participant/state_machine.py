@@ -286,7 +286,8 @@ class Shard:
         elif isinstance(entry, AbortTxn):
             leadership.participant.on_aborted(entry)
             self._answer_fences(leadership, entry.txn)
-        if isinstance(entry, EndTxn | CommitTxn | AbortTxn | UnprepareTxn):
+        # A fence at its anchor does not end a prepared transaction.
+        if isinstance(entry, EndTxn | CommitTxn | AbortTxn | UnprepareTxn) and entry.txn not in self.state.prepared:
             leadership.snapshots.on_ended(entry.txn)
 
     def _on_end_applied(self, leadership: ShardLeadership, entry: EndTxn) -> None:
