@@ -52,12 +52,12 @@ class SnapshotReader:
         return self.at(ts).holds
 
     def commits(self, first_ts: int, last_ts: int, limit: int) -> list[int] | None:
-        found: list[int] = []
+        found: set[int] = set()  # an anchor also lists the commits that had two phases
         for count, page in enumerate(self._pages(first_ts, last_ts)):
-            found += page.ids
+            found.update(page.ids)
             if len(found) > limit or count >= MAX_PAGES or page.known_since >= first_ts:
                 return None
-        return found
+        return sorted(found)
 
     def transaction_at(self, ts: int) -> str:
         """Returns the id of the transaction with this commit timestamp, or "" if no commit group has one."""

@@ -140,6 +140,8 @@ def _facts(status: TxnStatus | None, transaction: TxnSummary | None) -> list[tup
 def _decision(steps: list[TraceStep], status: TxnStatus | None) -> str:
     """Describes the decision and its place in the log."""
     for step in steps:
+        if step.step == "aborted" and status is not None and status.state != ABORTED:
+            continue  # a fence of its anchor has come too late
         if step.step in ("decision applied", "committed", "aborted"):
             detail = step.detail
             epoch = f"ballot {detail['ballot']}" if "ballot" in detail else f"term {detail['term']}"

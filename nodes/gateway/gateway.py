@@ -31,7 +31,7 @@ from nodes.gateway.deadlocks import DeadlockHandler
 from nodes.gateway.dispatch.attempts import HANDLERS, AttemptRegistry
 from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.dispatch.rpc import RESPONSES, RpcClient
-from nodes.gateway.execution.known_reads import KnownReads
+from nodes.gateway.execution.known_statements import KnownStatements
 from nodes.gateway.execution.schema_changes import StagedEntrySweeper
 from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.services import Services
@@ -94,7 +94,7 @@ class Gateway(Services):
         self.spool = Spool(host, self.rpc, self.statements)
         self.table_cache = TableCache(host, catalog, self.reads, self.statements, self.snapshots)
         self.interactive = InteractiveTxns(self)
-        self.known_reads = KnownReads(self)
+        self.known_statements = KnownStatements(self)
         self.feeds = FeedServer(self)
         self._deadlocks = DeadlockHandler(self, self.interactive, self.requests)
         self._sweeper = StagedEntrySweeper(self)

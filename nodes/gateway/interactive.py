@@ -30,6 +30,7 @@ from nodes.gateway.dispatch.forwarding import Forwarder
 from nodes.gateway.execution.access import LockingAccess
 from nodes.gateway.execution.effects import has_last_writes
 from nodes.gateway.execution.executor import Executor
+from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.execution.multi_step import CANCELLED, last_steps
 from nodes.gateway.execution.replay import replay
 from nodes.gateway.execution.schema_changes import CATALOG_WAIT_TICKS, wait_for_catalog
@@ -221,6 +222,39 @@ class InteractiveTxn:
         self.last = [Statement(sql[:STATEMENT_CHARACTERS])]
         self.record.add_statements(self.last)
         self.record.add_plans([query])
+
+    def may_run_known(self, bound: BoundStatement) -> bool:
+        """Returns whether `run_known` takes a statement under READ COMMITTED."""
+        if self.is_done or self.is_busy or self._is_failed or self._access.catalog is not None:
+            return False
+        if not bound.reads_only:
+            return True
+        fragments = list(bound.fragments.values())
+        return bound.is_direct and len(fragments) == 1 and self._access.own_rows.cover(fragments[0])
+
+    def run_known(self, step: StepRun, context: StatementContext, timeout_ms: int, callback: Respond) -> None:
+        """Makes a call for an SQL session without advisory locks. It gets no results, because `step` has them."""
+        self.session.abort_if_split(self._host.shards.retired)
+        if self.outcome is not None:
+            callback(self.outcome)
+            return
+        self.is_busy = True
+        self.may_idle = True
+        self.held_locks = []
+        self.lock_wait = None
+        self.last = [Statement(step.sql[:STATEMENT_CHARACTERS])]
+        self._waiting = [callback]
+        self._context = context
+        self.record.add_statements(self.last)
+        self._on_planned([step.bound])
+        on_done = partial(self._on_known_done, step, self._host.env.clock_us())
+        self._task = Task(step.run(self._access, deadline_after(self._host.now, timeout_ms)), on_done)
+
+    def _on_known_done(self, step: StepRun, begun_us: int, error: StoreError | None) -> None:
+        if step.rows is None and error is None:  # it has declined, and will be recorded when it comes again
+            self._registry.gateway.statistics.current.pop(self.txn, None)
+            self.record.remove_last_statement()
+        self._on_executed(begun_us, error or [])
 
     def _execution(self, deadline: int) -> Executor:
         return Executor(self._registry.gateway, self._access, self.user, deadline)

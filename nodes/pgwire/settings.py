@@ -228,7 +228,7 @@ class SessionSettings:
             self._defaults = self._defaults | dict.fromkeys(new, "")
         self.reads_past = bool(self[AS_OF]) or self[STALENESS] != "0"
         self.reads_all_latest = not (self.reads_past or self[SHARD])
-        self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))  # see `KnownReads`
+        self.plan_scope = msgspec.msgpack.encode((self._user_id, self.context, self.times))  # see `KnownStatements`
         self.timeouts_ms = {name: _milliseconds(self[name]) for name in _TIMEOUTS}
         self.has_timeouts = any(self.timeouts_ms.values())
         timeout_ms = _milliseconds(self["statement_timeout"])

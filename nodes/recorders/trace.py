@@ -106,6 +106,12 @@ class AttemptRecord:
             values = params.values() if isinstance(params, dict) else params
             self.statements.append((statement.sql[:STATEMENT_CHARACTERS], tuple(map(type, values))[:PARAMS_KEPT]))
 
+    def remove_last_statement(self) -> None:
+        if self.omitted:
+            self.omitted -= 1
+        else:
+            self.statements.pop()
+
     def add_plans(self, bounds: list[BoundStatement]) -> None:
         """Records the plans of the statements that were added last."""
         first = len(self.statements) + self.omitted - len(bounds)

@@ -44,8 +44,8 @@ BUDGETS = {
     "update by key": (1_210, [UPDATE]),
     "save()": (1_250, [SAVE]),
     "insert": (3_950, [INSERT]),
-    "transfer on one shard": (2_850, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
-    "transaction of three": (6_500, [BY_KEY, UPDATE, INSERT]),
+    "transfer on one shard": (2_500, [UPDATE, "UPDATE customers SET name = 'Bob' WHERE id = {0}"]),
+    "transaction of three": (6_000, [BY_KEY, UPDATE, INSERT]),
 }
 
 
@@ -124,9 +124,8 @@ def test_a_late_table_of_a_migration_costs_what_an_early_one_does() -> None:
     with lockstep(shards=1) as cluster:
         session = SimServer(cluster).connect()
         session.run("BEGIN")
-        calls_of_table("first")  # it has no earlier table to load
-        early = min(map(calls_of_table, "abc"))
+        early = min(map(calls_of_table, ["t1", "t2", "t3"]))
         columns = ", ".join([f"c{number} serial UNIQUE" for number in range(30)])
         for number in range(3):
             assert session.run(f"CREATE TABLE wide{number} ({columns})") == ["CREATE TABLE"]
-        assert min(map(calls_of_table, "def")) < 1.1 * early
+        assert min(map(calls_of_table, ["t4", "t5", "t6"])) < 1.1 * early

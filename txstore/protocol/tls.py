@@ -46,7 +46,8 @@ class TlsSession:
                     self._ssl.do_handshake()
                 self.is_established = True
             while incoming.pending:  # reading until an exception would cost more than the decryption
-                piece = self._ssl.read(RECORD_BYTES)
+                # A buffer for a whole record would be too large for Python's fast allocator.
+                piece = self._ssl.read(RECORD_BYTES if self.has_partial_record else min(incoming.pending, RECORD_BYTES))
                 if not piece:  # close_notify; whatever follows it is dropped
                     incoming.read()
                 pieces.append(piece)

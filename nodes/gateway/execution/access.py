@@ -206,6 +206,24 @@ class LockingAccess:
         finally:
             self._is_in_statement = False
 
+    async def try_statement(self, work: Awaitable[None], probes: bool) -> bool:
+        """Runs `work` once. If that fails for any reason, it undoes its steps and returns False, and the caller must
+        `release_statement`."""
+        self._is_in_statement = True
+        self.session.begin_statement()
+        self.session.probes = probes
+        self.savepoint(_STATEMENT_SAVEPOINT)
+        try:
+            await work
+            return True
+        except (StalePlan, StoreError, Restart):
+            self.rollback_to(_STATEMENT_SAVEPOINT)
+            return False
+        finally:
+            del self.session.savepoints[_STATEMENT_SAVEPOINT]
+            self.session.probes = False
+            self._is_in_statement = False
+
     async def _run_statement(self, work: Callable[[], Awaitable[T]], deadline: int) -> T:
         self._is_in_statement = True
         self.session.begin_statement()

@@ -42,6 +42,16 @@ async def run_bound_plan(
     gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
 ) -> GatherResult | None:
     """The caller runs or defers the result's `checks`."""
+    run = await finished_run(gateway, reads, context, bound, gathered)
+    if run is None:
+        return None
+    result = msgspec.Raw(msgspec.msgpack.encode(as_result(bound, ShardRows(run.result, run.row_count))))
+    return GatherResult(result, run.row_count, checks=run.checks, effects=bound.effects)
+
+
+async def finished_run(
+    gateway: Services, reads: ShardReads, context: ReadContext, bound: BoundStatement, gathered: GatherStatement
+) -> PlanRun | None:
     plan = None if bound.is_explained or gathered.page is not None else gathered.plan.bound_plan
     access = reads.access
     # In a snapshot, only PostgreSQL tells which rows FOR UPDATE has chosen, and an UPDATE must not lock an unseen key.
@@ -57,10 +67,7 @@ async def run_bound_plan(
     elif isinstance(plan, BoundChange):
         context = msgspec.structs.replace(context, at_snapshot=in_snapshot)
         run = await _search(reads, plan.search, ChangeRun(plan, gathered, context))
-    if run is None:
-        return None
-    result = msgspec.Raw(msgspec.msgpack.encode(as_result(bound, ShardRows(run.result, run.row_count))))
-    return GatherResult(result, run.row_count, checks=run.checks, effects=bound.effects)
+    return run
 
 
 async def select_rows(reads: ShardReads, context: ReadContext, gathered: GatherStatement) -> list[rows.Row] | None:

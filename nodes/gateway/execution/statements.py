@@ -192,15 +192,16 @@ class StatementProcessor:
         return f"s{live[(self._host.node - 1) % len(live)]}"
 
     def guess_shard(self, statement: Statement, user: int) -> int:
-        """Returns the number of the only user shard that a statement with a known plan names, or else 0."""
+        """Works like `only_shard`, if the statement's plan is known."""
+        statements = [replace(statement)]
+        prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
+        return self.only_shard(prepared.bounds[0]) if prepared is not None and prepared.bounds else 0
+
+    def only_shard(self, bound: BoundStatement) -> int:
+        """Returns the number of the user shard to which all keys of the statement belong, or else 0."""
         shards = self._host.shards
         if len(shards.live) == 1:
             return shards.live[0]
-        statements = [replace(statement)]
-        prepared = None if self._access_level(statements, user) is None else self._bind_inline(statements, 0, None)
-        if prepared is None or not prepared.bounds:
-            return 0
-        bound = prepared.bounds[0]
         if (gathered := bound.gathered) is not None and isinstance(plan := gathered.plan.bound_plan, BoundUpdate):
             update = try_inline(length_of(gathered.values), partial(UpdateRun, plan, gathered, ReadContext(0, shards)))
             return 0 if update is None else ids.group_code(update.shard)
@@ -314,12 +315,17 @@ def _leave_to_shards(found: PreparedRequest, level: int | None, may_check_grants
     if found.error is not None:
         return not found.may_be_stale
     for bound in found.bounds:
-        needs_grants = level == GRANTED or (level == READS_ALL and not bound.reads_only)
+        needs_grants = must_check_grants(level, bound)
         if bound.catalog >= 0 or (needs_grants and not (may_check_grants and bound.grants)):
             return False
         if needs_grants:
             bound.have_shards_check_grants()
     return True
+
+
+def must_check_grants(level: int | None, bound: BoundStatement) -> bool:
+    """Returns whether a role with this access level may run the statement only because of GRANTs."""
+    return level == GRANTED or (level == READS_ALL and not bound.reads_only)
 
 
 def _characters(statements: Sequence[Statement]) -> int:

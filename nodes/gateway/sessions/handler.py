@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES, Channel
 from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
@@ -63,14 +64,20 @@ class ProtocolHandler:
             self._session.release_message()
             if not self._channel.has(HEADER_BYTES):
                 await self._channel.fill(HEADER_BYTES)
-            read = None if self._has_executed or self._is_skipping or self._has_declined else self._short_path.find()
-            if read is not None:
+            run = None if self._has_executed or self._is_skipping or self._has_declined else self._short_path.find()
+            if run is not None:
                 self._begin_statement()
-                self._has_declined = not await self._short_path.answer(read)
+                if isinstance(run, StepRun):
+                    await self._guarded(self._answer_step(run))
+                else:
+                    self._has_declined = not await self._short_path.answer(run)
                 if not self._has_declined:
                     await self._ready()
             elif not await self._process_message():
                 return
+
+    async def _answer_step(self, step: StepRun) -> None:
+        self._has_declined = not await self._short_path.answer_step(step)
 
     def _begin_statement(self) -> None:
         if not self._has_declined:

@@ -1,8 +1,8 @@
-"""Answers a known read (execution/known_reads.py) straight from the client's bytes.
+"""Answers a known statement (execution/known_statements.py) straight from the client's bytes.
 
-It takes a Query, or the Bind, Execute and Sync with which drivers run a prepared statement.
+It takes a Query. For a read, it also takes the Bind, Execute and Sync with which drivers run a prepared statement.
 
-*Invariant*: the messages stay unread until the read has its rows. So if it declines, the handler finds them unchanged.
+*Invariant*: the messages stay unread until the statement has its answer. So if it declines, the handler finds them.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from nodes.core.replicated_log import TICK_MS
-from nodes.gateway.execution.known_reads import ReadRun
+from nodes.gateway.execution.known_statements import ReadRun, is_single_write
+from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.sessions.base.channel import HEADER_BYTES
 from nodes.gateway.sessions.portals import BINARY, Portal, PreparedStatement, formats_for, oids_in
 from nodes.gateway.sessions.session import SqlSession
@@ -22,21 +23,22 @@ from nodes.pgwire.encodings import UTF8
 from nodes.pgwire.messages import BIND, DESCRIBE, EXECUTE, QUERY, SYNC, MessageReader, Row, framed
 from nodes.sql.time_budget import length_of
 from txstore.errors import StoreError, TooManyRequests
-from txstore.protocol.classifier import READ
+from txstore.protocol.classifier import READ, WRITE
 from txstore.protocol.requests import FIRST_TYPE_ID, Result, Statement
 
 MAX_WAIT_MS = 500  # the general way can be cancelled, shows up as running work, and takes part in finding deadlocks
 
+_TAGS = {"select": "SELECT", "insert": "INSERT 0", "update": "UPDATE", "delete": "DELETE"}
 _EXECUTE = framed(EXECUTE, bytes(5)) + framed(SYNC)  # all rows of the unnamed portal
 _DESCRIBE_AND_EXECUTE = framed(DESCRIBE, b"P\0") + _EXECUTE
 
 
 class ShortPath:
-    """Serves one session. Between `find` and `answer`, it knows the messages of one read."""
+    """Serves one session. Between `find` and `answer`, it knows the messages of one statement."""
 
     def __init__(self, session: SqlSession) -> None:
         self._session = session
-        self._known = session.gateway.known_reads
+        self._known = session.gateway.known_statements
         self._length = 0  # of the messages
         self._sql = ""
         self._statement: PreparedStatement | None = None
@@ -44,7 +46,13 @@ class ShortPath:
 
     def learn(self, sql: str, command: SqlCommand, params: Row) -> None:
         """Takes a statement that has run in the general way."""
-        if command.kind != READ or command.tokens or command.may_read_catalogs or len(sql) > CACHED_CHARACTERS:
+        is_step = command.kind == WRITE and not params and self._session.transactions.takes_known_steps
+        if (
+            not (command.kind == READ or is_step)
+            or command.tokens
+            or command.may_read_catalogs
+            or len(sql) > CACHED_CHARACTERS
+        ):
             return
         if self._is_open() and not command.literals and length_of(params) < CACHED_CHARACTERS:
             settings = self._session.settings
@@ -59,10 +67,10 @@ class ShortPath:
         block = session.transactions.block
         if block is None:
             return True
-        is_running = block.is_explicit and block.txn is not None and not block.is_failed
+        is_running = block.is_explicit and not (block.is_read_only or block.is_failed)
         return is_running and session.user.account.may_write and session.transactions.is_read_committed
 
-    def find(self) -> ReadRun | None:
+    def find(self) -> ReadRun | StepRun | None:
         """Looks at the next message, whose header has arrived."""
         channel = self._session.channel
         end = 1 + channel.length_at(0)
@@ -79,14 +87,14 @@ class ShortPath:
         except StoreError:
             return None
 
-    def _find_query(self, fields: MessageReader) -> ReadRun | None:
+    def _find_query(self, fields: MessageReader) -> ReadRun | StepRun | None:
         self._statement = None
         self._describes = True
         sql = fields.string()
         fields.end()
         return self._find(sql, [])
 
-    def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | None:
+    def _find_prepared(self, fields: MessageReader, following: bytes) -> ReadRun | StepRun | None:
         self._describes = following == _DESCRIBE_AND_EXECUTE
         if not self._describes and not following.startswith(_EXECUTE):
             return None
@@ -102,7 +110,7 @@ class ShortPath:
             return None
         return None if statement.is_described and statement.columns != read.known.columns else read
 
-    def _find(self, sql: str, params: Row) -> ReadRun | None:
+    def _find(self, sql: str, params: Row) -> ReadRun | StepRun | None:
         session = self._session
         block = session.transactions.block
         if block is None and not session.portals.is_empty:  # the end of the transaction may have to drop them
@@ -110,12 +118,41 @@ class ShortPath:
         statement_us = session.user.tasks.env.clock_ms() * 1000
         now_us = statement_us if block is None else block.now_us
         session.user.check_memory_limit()
-        read = self._known.find(session.settings.plan_scope, session.user.account.id, sql, params, now_us, statement_us)
-        txn = None if block is None else block.txn
-        if read is not None and txn is not None and not txn.may_read_beside(read.bound):
+        takes_steps = self._statement is None and session.transactions.takes_known_steps
+        found = self._known.find(session.settings.plan_scope, sql, params, now_us, statement_us, not takes_steps)
+        if found is None:
             return None
+        known, bound = found
         self._sql = sql
-        return read
+        txn = None if block is None else block.txn
+        if known.is_read and (block is None or (txn is not None and txn.may_read_beside(bound))):
+            return ReadRun(session.gateway, session.user.account.id, known, bound)
+        is_step = txn is not None if known.is_read else is_single_write(bound)
+        if is_step and takes_steps and (txn is None or txn.may_run_known(bound)):
+            return StepRun(session.gateway, session.user.account.id, known, bound, sql)
+        return None
+
+    async def answer_step(self, step: StepRun) -> bool:
+        """Works like `answer`, but may raise StoreError. The message is read then."""
+        session = self._session
+        session.mark_active(self._sql)
+        session.statements.drop("")
+        try:
+            await session.transactions.run_known(step)
+        except StoreError:
+            session.channel.skip(self._length)
+            raise
+        if step.rows is None:
+            return False
+        for effect in step.bound.effects:
+            session.runner.record_sequence(effect)
+        channel = session.channel
+        channel.skip(self._length)
+        if step.known.columns or step.bound.kind == "select":
+            channel.send(step.known.description)
+            channel.send(messages.text_rows(step.rows, UTF8))
+        channel.send(framed(b"C", f"{_TAGS[step.bound.kind]} {step.bound.row_count}\0".encode()))
+        return True
 
     async def answer(self, read: ReadRun) -> bool:
         """Returns False if the read declines. Otherwise only ReadyForQuery is left to send."""

@@ -67,12 +67,12 @@ _READERS: dict[str, Converter] = {
 }
 
 
-@lru_cache(maxsize=1024)
 def is_small_number(text: str) -> bool:
     """Most keys have at most nine digits, and then need no further check."""
     return len(text) < 10 and text.isascii() and text.isdigit()
 
 
+@lru_cache(maxsize=1024)
 def reader(type: str, zone: str) -> Converter:
     """Returns the function that converts a parameter or NULL to the engine's form, or raises BadRequest."""
     read = partial(_read_array, type[:-2], zone) if type.endswith("[]") else _READERS.get(type, str)

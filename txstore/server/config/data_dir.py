@@ -50,7 +50,7 @@ class Topology:
     """Holds the settings that are fixed when a data directory is created."""
 
     nodes: int = 3
-    shards: int = 6
+    shards: int = 3
     replicas: int = 3
     engine: str = "sqlite"
 

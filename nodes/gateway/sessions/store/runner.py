@@ -307,6 +307,12 @@ class SessionRunner:
         self._facts_key = key
         return encoded
 
+    def record_sequence(self, effect: Effect) -> None:
+        self._facts = ""
+        effects.record_sequence(self._sequences, effect)
+        if len(self._sequences) > MAX_SEQUENCES:
+            del self._sequences[next(iter(self._sequences))]
+
     def forget_sequences(self) -> None:
         self._sequences.clear()
         self._facts = ""
@@ -373,10 +379,7 @@ class SessionRunner:
     async def _apply_effects(self, command: SqlCommand, found: list[Effect]) -> None:
         for each in found:
             if each.kind in (effects.NEXTVAL, effects.SETVAL):
-                self._facts = ""
-                effects.record_sequence(self._sequences, each)
-                if len(self._sequences) > MAX_SEQUENCES:
-                    del self._sequences[next(iter(self._sequences))]
+                self.record_sequence(each)
             elif each.kind in (effects.DEFERS, effects.WROTE_ROWS, effects.CHANGED_SCHEMA):
                 self._apply_to_block(each.kind)
             elif each.kind in (effects.LOCK, effects.XACT_LOCK, effects.UNLOCK):

@@ -16,6 +16,7 @@ import msgspec
 
 from nodes.gateway.base.catalog import Catalog
 from nodes.gateway.base.tasks import Future, deadline_after
+from nodes.gateway.execution.known_steps import StepRun
 from nodes.gateway.gateway import Gateway
 from nodes.gateway.interactive import InteractiveTxn
 from nodes.gateway.sessions.base.channel import Channel
@@ -185,23 +186,52 @@ class Transactions:
         _check_size([statement])
         try:
             self.interrupts.begin_request()
-            txn = block.txn or await self._begin(block, statement)
+            planner = self.requester.gateway.statements
+            txn = block.txn or await self._begin(block, planner.guess_shard(statement, self.user.account.id))
             if block.savepoints:
                 await self._prepare_savepoints(block, txn, statement)
             return decoded(await self.interrupts.wait(self._call(txn, RUN, [statement])))
         except StoreError as error:
-            self._priority = priority_in(error) or self._priority
-            is_running = error.info.sqlstate == QUERY_CANCELED and isinstance(error, BadRequest)
-            if is_running and not (block.savepoints and self.interrupts.has_timed_out):
-                self._end(block)
-                reason = "the transaction was rolled back, because its statement was cancelled"
-                block.abort_reason = sql_error("40000", reason)
+            self._on_step_failed(block, error)
             raise command.locate_error(error) from None
 
-    async def _begin(self, block: TransactionBlock, first: Statement) -> InteractiveTxn:
+    @property
+    def takes_known_steps(self) -> bool:
+        """Returns whether a write in the READ COMMITTED block needs nothing of the session but its transaction."""
+        block = self.block
+        settings = self.settings
+        if block is None or block.is_read_only or block.savepoints or block.abort_reason or self.locks.is_in_use:
+            return False
+        return not (
+            settings.timeouts_ms[guc.LOCK_TIMEOUT] or settings[guc.IDEMPOTENCY_KEY] or settings.context.temp_schema
+        )
+
+    async def run_known(self, step: StepRun) -> None:
+        """Check `takes_known_steps` first. Only an interrupt or the end of the transaction is an error here."""
+        block = self.current_block()
+        block.has_queried = True
+        self.write_count += step.bound.kind != "select"
+        try:
+            self.interrupts.begin_request()
+            txn = block.txn or await self._begin(block, self.requester.gateway.statements.only_shard(step.bound))
+            done: Future[Any] = Future()
+            txn.run_known(step, self.settings.context, self.settings.timeout_ms, done.resolve)
+            await self.interrupts.wait(done)
+        except StoreError as error:
+            self._on_step_failed(block, error)
+            raise
+
+    def _on_step_failed(self, block: TransactionBlock, error: StoreError) -> None:
+        self._priority = priority_in(error) or self._priority
+        is_running = error.info.sqlstate == QUERY_CANCELED and isinstance(error, BadRequest)
+        if is_running and not (block.savepoints and self.interrupts.has_timed_out):
+            self._end(block)
+            reason = "the transaction was rolled back, because its statement was cancelled"
+            block.abort_reason = sql_error("40000", reason)
+
+    async def _begin(self, block: TransactionBlock, anchor: int) -> InteractiveTxn:
         priority = self._priority
         self._priority = b""
-        anchor = self.requester.gateway.statements.guess_shard(first, self.user.account.id)
         block.txn = txn = await self.requester.begin(self.settings.timeout_ms, priority, anchor=anchor)
         self.begun_count += 1
         self.interrupts.check_request()

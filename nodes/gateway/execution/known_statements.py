@@ -1,7 +1,7 @@
-"""Runs a read by keys or by indexes whose text a session has sent before (docs/architecture/8-sql.md).
+"""Keeps the statements whose texts a session has sent before, and runs the reads (docs/architecture/8-sql.md).
 
-All that does not depend on its values is ready: the role, the plan, and the description of its rows. The shards still
-check the plan and the grants.
+All that does not depend on their values is ready: the role, the plan, and the description of the rows. The shards still
+check the plan and the grants. known_steps.py runs those that need a transaction.
 
 *Invariant*: a read here either has its whole result, or *declines*. It reports no error and never runs again, because
 the caller then runs the statement in the general way.
@@ -12,15 +12,16 @@ from __future__ import annotations
 from typing import Any
 
 from nodes.core.limits import may_run_inline
-from nodes.gateway.base.authorizer import GRANTED
 from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.reads import LATEST, MULTI_ROUND, Rows
+from nodes.gateway.execution import isolation
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.bound_plans import MAX_FALLBACKS, RETRY_EVERY, select_rows
+from nodes.gateway.execution.isolation import Search
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
-from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, parts_of
+from nodes.gateway.execution.statements import MAX_MERGED_BYTES, TIME_BUDGET_MS, must_check_grants, parts_of
 from nodes.pgwire import messages
 from nodes.pgwire.encodings import UTF8
 from nodes.recorders import activity
@@ -35,18 +36,19 @@ from nodes.storage.merge import results_of
 from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
 from txstore.protocol.lexer import split_literals
-from txstore.protocol.requests import COMMITTED, Statement, Value
+from txstore.protocol.requests import COMMITTED, Isolation, Statement, Value
 
 MAX_KNOWN = 1_000
 BEGINNING = len("SELECT")
 MAX_RUNNING = 256  # beyond this, reads take the general way, which limits each user
 
 
-class KnownRead:
+class KnownStatement:
     """Serves all texts that differ from `sample` only in the literals of the plan's template, if it has one."""
 
-    def __init__(self, binder: Binder, sample: SplitText, needs_grants: bool) -> None:
+    def __init__(self, binder: Binder, sample: SplitText, needs_grants: bool, is_read: bool) -> None:
         plan = binder.plan
+        self.is_read = is_read  # it takes no locks
         self.columns = list(plan.columns)
         self.writers = writers_for([column.type for column in plan.columns], plan.times.zone)
         self.description = messages.row_description(self.columns, [0] * len(self.columns), UTF8)
@@ -84,43 +86,44 @@ class KnownRead:
         return bound
 
 
-class KnownReads:
-    """Keeps the known reads of a node until the catalog changes. A `scope` stands for a user with its settings."""
+class KnownStatements:
+    """Keeps the known statements of a node until the catalog changes. A `scope` is a user with its settings."""
 
     def __init__(self, gateway: Services) -> None:
         self._gateway = gateway
         self._catalog_version = -1
-        self._beginnings: set[str] = set()  # of their texts, so that a write is not even split
+        self._beginnings: set[str] = set()  # of their texts, so that most others are not even split
+        self._read_beginnings: set[str] = set()
         self._has_lists = False  # some template has had IN lists
-        self._reads: dict[object, KnownRead] = {}
+        self._known: dict[object, KnownStatement] = {}
 
     def find(
-        self, scope: bytes, user: int, sql: str, params: list[Any], now_us: int, statement_us: int
-    ) -> ReadRun | None:
+        self, scope: bytes, sql: str, params: list[Any], now_us: int, statement_us: int, only_reads: bool
+    ) -> tuple[KnownStatement, BoundStatement] | None:
         gateway = self._gateway
         if self._catalog_version != gateway.catalog.version or len(gateway.reads.running) > MAX_RUNNING:
             return None
+        if sql[:BEGINNING] not in (self._read_beginnings if only_reads else self._beginnings):
+            return None
         known, text = self._look_up(scope, sql)
-        if known is None:
+        if known is None or (only_reads and not known.is_read):
             return None
         if known.declined >= MAX_FALLBACKS and known.declined % RETRY_EVERY:
             known.declined += 1
             return None
         bound = known.bind(gateway, text, params, now_us, statement_us)
-        return None if bound is None else ReadRun(gateway, user, known, bound)
+        return None if bound is None else (known, bound)
 
-    def _look_up(self, scope: bytes, sql: str) -> tuple[KnownRead | None, SplitText | None]:
+    def _look_up(self, scope: bytes, sql: str) -> tuple[KnownStatement | None, SplitText | None]:
         """Also returns the text whose literals a template takes."""
-        if sql[:BEGINNING] not in self._beginnings:
-            return None, None
-        if (known := self._reads.get((scope, sql))) is not None:
+        if (known := self._known.get((scope, sql))) is not None:
             return known, None
-        known = self._reads.get((scope, split_literals(sql)[0]))
+        known = self._known.get((scope, split_literals(sql)[0]))
         if known is not None and known.fits(text := SplitText(sql)):
             return known, text
         if self._has_lists and (with_arrays := SplitText(sql).with_lists_as_arrays()):
             text = SplitText(with_arrays)
-            known = self._reads.get((scope, text.pieces))
+            known = self._known.get((scope, text.pieces))
             if known is not None and known.fits(text):
                 return known, text
         return None, None
@@ -128,29 +131,37 @@ class KnownReads:
     def learn(self, scope: bytes, user: int, sql: str, statement: Statement) -> None:
         """Takes a statement that has just run. `sql` is its text as the client has sent it."""
         catalog = self._gateway.catalog
-        if self._catalog_version != catalog.version or len(self._reads) > MAX_KNOWN:
+        if self._catalog_version != catalog.version or len(self._known) > MAX_KNOWN:
             self._catalog_version = catalog.version
-            self._reads.clear()
+            self._known.clear()
             self._beginnings.clear()
+            self._read_beginnings.clear()
         if self._look_up(scope, sql)[0] is not None:
             return
         text = SplitText(sql)
         try:
             with LOOP_BUDGET.limited_to(TIME_BUDGET_MS):
-                needs_grants = self._gateway.statements.authorizer.assign_roles([statement], user) == GRANTED
-                binder = self._binder_of(statement, needs_grants)
+                level = self._gateway.statements.authorizer.assign_roles([statement], user)
+                planned = self._planned(statement)
         except (StoreError, BudgetExceeded):
             return
-        if binder is not None and text.literals == SplitText(statement.sql).literals:
-            if binder.plan.template is not None and binder.plan.template.has_lists:
-                self._has_lists = True
-                text = SplitText(text.with_lists_as_arrays())
-            self._beginnings.add(sql[:BEGINNING])
-            key = sql if binder.plan.template is None else text.pieces
-            self._reads[scope, key] = KnownRead(binder, text, needs_grants)
+        if planned is None or text.literals != SplitText(statement.sql).literals:
+            return
+        binder, bound = planned
+        needs_grants = must_check_grants(level, bound)
+        if not _is_short(bound) or (needs_grants and not bound.grants):
+            return
+        if binder.plan.template is not None and binder.plan.template.has_lists:
+            self._has_lists = True
+            text = SplitText(text.with_lists_as_arrays())
+        self._beginnings.add(sql[:BEGINNING])
+        if bound.reads_only:
+            self._read_beginnings.add(sql[:BEGINNING])
+        key = sql if binder.plan.template is None else text.pieces
+        self._known[scope, key] = KnownStatement(binder, text, needs_grants, bound.reads_only)
 
-    def _binder_of(self, statement: Statement, needs_grants: bool) -> Binder | None:
-        """Returns None unless the plan is cached, and can run here."""
+    def _planned(self, statement: Statement) -> tuple[Binder, BoundStatement] | None:
+        """Returns None unless the plan is cached, and the role may run it."""
         gateway = self._gateway
         binder = gateway.statements.plans.get(key_of(statement), gateway.catalog)
         if (template := gateway.statements.plans.get_template(statement, gateway.catalog)) is not None:
@@ -158,24 +169,36 @@ class KnownReads:
         if binder is None:
             return None
         bounds = prepare([statement], [binder].__getitem__, gateway.host.shards, 0).bounds
-        return binder if bounds and _is_short(bounds[0]) and (bounds[0].grants or not needs_grants) else None
+        return (binder, bounds[0]) if bounds else None
 
 
 def _is_short(bound: BoundStatement) -> bool:
-    if bound.kind != "select" or not bound.reads_only or bound.is_explained or bound.catalog >= 0:
+    if bound.kind not in ("select", "insert", "update", "delete") or bound.is_explained or bound.catalog >= 0:
         return False
     if bound.reserved_table or bound.unlockable_table or 0 in bound.fragments:
+        return False
+    if not bound.reads_only and not is_single_write(bound):
         return False
     if bound.gathered is None:
         return bound.is_direct and all(may_run_inline([each]) and each.tables for each in bound.fragments.values())
     plan = bound.gathered.plan
-    return isinstance(plan.bound_plan, BoundSelect) and not (plan.runs_code or plan.has_effects or plan.sequences)
+    if plan.runs_code or plan.has_effects:
+        return False
+    return not bound.reads_only or (isinstance(plan.bound_plan, BoundSelect) and not plan.sequences)
+
+
+def is_single_write(bound: BoundStatement) -> bool:
+    """Returns whether it only adds rows, or changes or locks one row by its key. That may depend on its values."""
+    if bound.gathered is None and len(bound.fragments) != 1:
+        return False
+    search = isolation.choose_search(Isolation.READ_COMMITTED, [bound], [])
+    return search is Search.UNDER_LOCKS or (search is Search.BY_KEY and isolation.named_keys(bound) == 1)
 
 
 class ReadRun:
     """Runs a known read once."""
 
-    def __init__(self, gateway: Services, user: int, known: KnownRead, bound: BoundStatement) -> None:
+    def __init__(self, gateway: Services, user: int, known: KnownStatement, bound: BoundStatement) -> None:
         self.known = known
         self.bound = bound
         self._gateway = gateway
