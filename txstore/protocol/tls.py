@@ -45,13 +45,14 @@ class TlsSession:
                 with fork_lock:
                     self._ssl.do_handshake()
                 self.is_established = True
+                self.has_partial_record = False
             while incoming.pending:  # reading until an exception would cost more than the decryption
                 # A buffer for a whole record would be too large for Python's fast allocator.
                 piece = self._ssl.read(RECORD_BYTES if self.has_partial_record else min(incoming.pending, RECORD_BYTES))
                 if not piece:  # close_notify; whatever follows it is dropped
                     incoming.read()
                 pieces.append(piece)
-            self.has_partial_record = False
+                self.has_partial_record = False
         except ssl.SSLWantReadError:
             self.has_partial_record = True
         return b"".join(pieces)

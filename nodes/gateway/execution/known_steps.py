@@ -71,6 +71,7 @@ class StepRun:
             run = await finished_run(gateway, reads, context, self.bound, gathered)
         if run is None:
             raise NeedsPostgres("its bound plan has fallen back")
+        await reads.validate_plan()
         if run.checks and (due := access.defer(run.checks, gathered)):
             await reads.check(due)
         gateway.statistics.record_access(reads.accesses())

@@ -103,13 +103,18 @@ class _Workload:
         self._session.run(f"BEGIN ISOLATION LEVEL {level}")
         self._model.execute("BEGIN")
         savepoints = 0
-        for _ in range(rng.randint(1, 12)):
-            if not savepoints or rng.random() < 0.5:
+        first_saved = rng.randint(0, 8)  # only the statements before a savepoint may take the short path
+        for number in range(rng.randint(1, 12)):
+            if number == first_saved or (savepoints and rng.random() < 0.5):
                 self._compare(f"SAVEPOINT s{savepoints}")
                 savepoints += 1
             (sql,) = rng.choices(list(STATEMENTS), list(STATEMENTS.values()))
             keys = ", ".join(map(str, rng.choices(range(KEYS), k=rng.randint(1, 4))))
-            if not self._compare(sql.format(*rng.choices(range(KEYS), k=3), keys=keys)) or rng.random() < 0.1:
+            has_failed = not self._compare(sql.format(*rng.choices(range(KEYS), k=3), keys=keys))
+            if has_failed and not savepoints:
+                self._compare("ROLLBACK")
+                return
+            if has_failed or (savepoints and rng.random() < 0.1):
                 savepoints = rng.choice([savepoints, savepoints, rng.randint(1, savepoints)])
                 self._compare(f"ROLLBACK TO s{savepoints - 1}")
             if rng.random() < 0.03:
