@@ -49,6 +49,8 @@ def on_short_path(session: SimSession, sql: str) -> list[Any]:
 def test_known_statements_give_their_rows_and_tags() -> None:
     with knowing(ADD, SAVE, LOCK, READ, INSERT) as (session, _):
         assert on_short_path(session, LOCK.format(2)) == [["0"], "SELECT 1"]
+        session.run(ADD.format(4, -1))
+        assert on_short_path(session, ADD.format(4, -2)) == ["UPDATE 1"]
         assert on_short_path(session, ADD.format(2, 5)) == ["UPDATE 1"]
         assert on_short_path(session, READ.format(2)) == [["5"], "SELECT 1"]
         assert on_short_path(session, SAVE.format(2, 20)) == ["UPDATE 1"]

@@ -29,6 +29,7 @@ TEXT_CHARS = 41
 _TEXT = re.compile("t[a-z2-7]{40}")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 _PAIRS = [first + second for first, second in product(_BASE32, repeat=2)]  # ten bits each
+_PAIR_SHIFTS = range(8 * ID_BYTES - 10, -1, -10)
 _TO_DIGITS = str.maketrans(_BASE32, "0123456789abcdefghijklmnopqrstuv")  # those of `int`
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -175,9 +176,8 @@ def have_forked(cluster: bytes, other: bytes) -> bool:
 
 def to_text(txn: bytes) -> str:
     """Returns `t` and 40 characters of lower-case base32. This is a hot path, and `base64` takes twice as long."""
-    quanta = [int.from_bytes(txn[at : at + 5], "big") for at in range(0, ID_BYTES, 5)]
-    pairs = [_PAIRS[quantum >> shift & 1023] for quantum in quanta for shift in (30, 20, 10, 0)]
-    return "t" + "".join(pairs)
+    number = int.from_bytes(txn, "big")
+    return "t" + "".join([_PAIRS[number >> shift & 1023] for shift in _PAIR_SHIFTS])
 
 
 def from_text(text: str) -> bytes:

@@ -35,7 +35,6 @@ from nodes.sql.values.text_format import writers_for, written_rows
 from nodes.storage.merge import results_of
 from nodes.workers.tasks import decode_rows
 from txstore.errors import StoreError
-from txstore.protocol.lexer import split_literals
 from txstore.protocol.requests import COMMITTED, Isolation, Statement, Value
 
 MAX_KNOWN = 1_000
@@ -61,10 +60,8 @@ class KnownStatement:
         self._fixed = [at for at in range(len(sample.literals)) if at not in self._variable]
 
     def fits(self, text: SplitText) -> bool:
-        for at in self._fixed:
-            if text.literals[at] != self._sample.literals[at]:
-                return False
-        return text.kinds == self._sample.kinds
+        """Takes a text with the shape of the sample."""
+        return all(text.literals[at] == self._sample.literals[at] for at in self._fixed)
 
     def bind(
         self, gateway: Services, text: SplitText | None, params: list[Any], now_us: int, statement_us: int
@@ -118,12 +115,13 @@ class KnownStatements:
         """Also returns the text whose literals a template takes."""
         if (known := self._known.get((scope, sql))) is not None:
             return known, None
-        known = self._known.get((scope, split_literals(sql)[0]))
-        if known is not None and known.fits(text := SplitText(sql)):
+        text = SplitText(sql)
+        known = self._known.get((scope, _shape_of(text)))
+        if known is not None and known.fits(text):
             return known, text
-        if self._has_lists and (with_arrays := SplitText(sql).with_lists_as_arrays()):
+        if self._has_lists and (with_arrays := text.with_lists_as_arrays()):
             text = SplitText(with_arrays)
-            known = self._known.get((scope, text.pieces))
+            known = self._known.get((scope, _shape_of(text)))
             if known is not None and known.fits(text):
                 return known, text
         return None, None
@@ -157,7 +155,7 @@ class KnownStatements:
         self._beginnings.add(sql[:BEGINNING])
         if bound.reads_only:
             self._read_beginnings.add(sql[:BEGINNING])
-        key = sql if binder.plan.template is None else text.pieces
+        key = sql if binder.plan.template is None else _shape_of(text)
         self._known[scope, key] = KnownStatement(binder, text, needs_grants, bound.reads_only)
 
     def _planned(self, statement: Statement) -> tuple[Binder, BoundStatement] | None:
@@ -170,6 +168,11 @@ class KnownStatements:
             return None
         bounds = prepare([statement], [binder].__getitem__, gateway.host.shards, 0).bounds
         return (binder, bounds[0]) if bounds else None
+
+
+def _shape_of(text: SplitText) -> tuple[str, ...]:
+    """A negative or a large number needs another template, which must not displace the first."""
+    return text.pieces + tuple(text.kinds)
 
 
 def _is_short(bound: BoundStatement) -> bool:
