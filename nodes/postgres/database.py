@@ -99,6 +99,11 @@ class ObjectName(NamedTuple):
     short_name: str
     table: str
 
+    @property
+    def lookup_names(self) -> set[str]:
+        """A table of version 0.2.0 has no entry for the index of its primary key, so its own name must find that."""
+        return {self.name, self.table} if self.kind == INDEX else {self.name}
+
 
 ObjectNames = dict[str, ObjectName]  # by PostgreSQL's id
 
@@ -138,8 +143,11 @@ class EmbeddedDatabase:
         self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
         self.read_loaded()
         self._objects: ObjectNames = {}
+        self._ids_by_name: dict[str, dict[str, int]] = {}  # each with its place in the order of listing
+        self._listed_count = 0
+        self.has_listed_domain = False
         self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see descriptions.py
-        self._newest_id = 0  # among these, apart from the renumbered ones
+        self._newest_id = 0  # among the objects, apart from the renumbered ones
         self._has_new_objects = True
         self._names: dict[tuple[str, str], str] = {}
         self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._loaded.values()), MAX_DEAD_ROWS))
@@ -246,7 +254,8 @@ class EmbeddedDatabase:
         return alter_table_sql(entry.sql_name, script, entry.script) if is_plain else ""
 
     def _forget(self, gone: set[str]) -> None:
-        self._objects = {id: it for id, it in self._objects.items() if it.name not in gone and it.table not in gone}
+        for id in [id for id, it in self._objects.items() if it.name in gone or it.table in gone]:
+            self._remove_object(id)
         self.descriptions = {id: it for id, it in self.descriptions.items() if id in self._objects}
         self._forget_descriptions([self._loaded[name] for name in gone])
         for name in gone:
@@ -533,22 +542,46 @@ class EmbeddedDatabase:
         if self._has_new_objects:
             loaded = filter(None, map(self.entries.table, self._unlisted))
             table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == TABLE}
-            self._objects = self.read_objects([id for id in table_ids if id not in self._objects])
+            for id, each in self.read_objects([id for id in table_ids if id not in self._objects]).items():
+                if id not in self._objects:
+                    self._add_object(id, each)
             self._unlisted.clear()
             self._has_new_objects = False
-            self._newest_id = max(filter(FIRST_TYPE_ID.__gt__, map(int, self._objects)), default=0)
         return self._objects
 
+    def _add_object(self, id: str, added: ObjectName) -> None:
+        self._objects[id] = added
+        self._listed_count += 1
+        for name in added.lookup_names:
+            self._ids_by_name.setdefault(name, {})[id] = self._listed_count
+        self.has_listed_domain |= added.kind == DOMAIN
+        if self._newest_id < int(id) < FIRST_TYPE_ID:
+            self._newest_id = int(id)
+
+    def _remove_object(self, id: str) -> None:
+        for name in self._objects.pop(id).lookup_names:
+            del self._ids_by_name[name][id]
+            if not self._ids_by_name[name]:
+                del self._ids_by_name[name]
+
+    def ids_of(self, names: set[str]) -> list[str]:
+        """Returns the ids of the objects with these names and of their indexes, in the order of `objects`."""
+        self.objects()
+        places: dict[str, int] = {}
+        for name in names:
+            places |= self._ids_by_name.get(name, {})
+        return sorted(places, key=places.__getitem__)
+
     def read_objects(self, ids: list[str]) -> ObjectNames:
-        """Returns `objects` after DDL that has added some, and may have changed or dropped those with these ids. New
-        ones come in the order of their creation, in which their entries then get their ids."""
+        """Returns the objects that DDL has added or has left of `ids`, and the renumbered types. New ones come in the
+        order of their creation, in which their entries then get their ids."""
         arguments = f"'{{{','.join(ids)}}}', {self._newest_id}, {FIRST_TABLE_ID}"
         rows = self.connection.rows(f"SELECT * FROM txstore_list_objects({arguments})")
-        found, namespace = dict(self._objects), self.entries.namespace
-        for id in ids:
-            found.pop(id, None)
+        found: ObjectNames = {}
+        namespace = self.entries.namespace
         for id, kind, schema, word, owner, suffix in rows:  # a table comes before its parts
-            table = found[owner].name.removeprefix(namespace) if owner in found else ""
+            parent = found.get(owner) or self._objects.get(owner)
+            table = "" if parent is None else parent.name.removeprefix(namespace)
             is_part = kind in (FOREIGN_KEY, TRIGGER)
             name = f"{table}/{word}{suffix}" if is_part else name_in_catalog(kind, schema, word + suffix)
             found[id] = _in_namespace(ObjectName(kind, name, word, table), namespace)

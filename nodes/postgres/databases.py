@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from collections import deque
+from itertools import takewhile
+from operator import eq
 from typing import Any
 
 import msgspec
@@ -100,18 +102,21 @@ class DatabaseCatalog:
         self.outdated = set()
 
     def _use_layer(self, layer: CatalogLayer) -> None:
-        old = set(self._layer.entries)
-        new = set(layer.entries)
+        # A statement mostly changes the newest entries, and comparing the others is cheaper than hashing them.
+        same = len(list(takewhile(bool, map(eq, self._layer.entries, layer.entries))))
+        old = set(self._layer.entries[same:])
+        new = set(layer.entries[same:])
         removed = list(filter(self.sees, map(_decode, old - new)))
         added = list(filter(self.sees, map(_decode, new - old)))
         for entry in removed:
             del self._own[entry.name]
         self._own.update({entry.name: entry for entry in added})
-        hidden = self._hidden.difference(self._layer.dropped, [entry.id for entry in removed])
-        hidden.update(layer.dropped, [entry.id for entry in added])
-        uncovered_or_hidden = filter(None, map(self._committed.by_id.get, hidden ^ self._hidden))
+        uncovered = {*self._layer.dropped, *[entry.id for entry in removed]}
+        hidden = {*layer.dropped, *[entry.id for entry in added]}
+        self._hidden -= uncovered
+        self._hidden |= hidden
+        uncovered_or_hidden = filter(None, map(self._committed.by_id.get, uncovered ^ hidden))
         self.outdated.update([entry.name for entry in (*removed, *added, *uncovered_or_hidden)])
-        self._hidden = hidden
         self._layer = layer
 
     def _apply(self, changed: dict[str, TableDef | None]) -> None:

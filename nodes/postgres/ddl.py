@@ -212,10 +212,7 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
     def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
         database.connection.warnings = []
         existing = objects = database.objects()
-        # A table of version 0.2.0 has no entry for the index of its primary key.
-        ids = [
-            id for id, each in existing.items() if each.name in names or (each.kind == INDEX and each.table in names)
-        ]
+        ids = database.ids_of(names)
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
         before, shard_by = describe_before(database, ids), dict[str, tuple[str, ...]]()
         if prelude := public_schema.prelude_sql(database, self.request.statements, names):
@@ -232,9 +229,9 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
             database.connection.run("CALL txstore_resume_constraints()")
-        elif DOMAIN in [obj.kind for obj in objects.values()]:
+        elif database.has_listed_domain or DOMAIN in [obj.kind for obj in objects.values()]:
             supported = [id for id, obj in before.items() if not obj.unsupported]
-            _refuse_domain_constants(database, [*supported, *(objects.keys() - existing.keys())])
+            _refuse_domain_constants(database, supported + [id for id in objects if id not in existing])
         with reading_printed_texts():
             after = describe_after(database, objects, before)
         old_names = {each.name for each in before.values()}

@@ -9,6 +9,8 @@ cache holds only as long as nothing is renamed, and all objects but those of `TA
 
 from __future__ import annotations
 
+from collections import ChainMap
+from collections.abc import Mapping
 from copy import copy
 
 import msgspec
@@ -16,7 +18,7 @@ import msgspec
 from nodes.postgres import grants
 from nodes.postgres.bodies import refuse_markers, restored_function
 from nodes.postgres.connection import quote_literal
-from nodes.postgres.database import TABLE_KINDS, EmbeddedDatabase, ObjectNames
+from nodes.postgres.database import TABLE_KINDS, EmbeddedDatabase, ObjectName, ObjectNames
 from nodes.sql.ddl.diff import Objects
 from nodes.sql.ddl.introspection import PgObject
 from nodes.sql.schema import EXTENSION, ROUTINES, SEQUENCE, TABLE, VIEW
@@ -32,10 +34,11 @@ def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:
     return _completed(database, found, ids)
 
 
-def describe_after(database: EmbeddedDatabase, objects: ObjectNames, before: Objects) -> Objects:
-    """Describes the new `objects`, and those that remain from `before`."""
+def describe_after(database: EmbeddedDatabase, listed: ObjectNames, before: Objects) -> Objects:
+    """Describes the `listed` objects that are new, or remain from `before`."""
     existing = database.objects()
-    ids = [id for id in objects if id in before or id not in existing]
+    objects = ChainMap(listed, existing)
+    ids = [id for id in listed if id in before or id not in existing]
     cached = _cached(database, _row_versions(database, [id for id in ids if id in database.descriptions]))
     found = cached | _describe(database, objects, [id for id in ids if id not in cached])
     is_renamed = any(objects[id] != existing[id] for id in ids if id in before)
@@ -70,7 +73,7 @@ def _completed(database: EmbeddedDatabase, found: Objects, ids: list[str]) -> Ob
     return copies
 
 
-def _describe(database: EmbeddedDatabase, objects: ObjectNames, ids: list[str]) -> Objects:
+def _describe(database: EmbeddedDatabase, objects: Mapping[str, ObjectName], ids: list[str]) -> Objects:
     values = ", ".join(f"({id}::oid, {quote_literal(objects[id].kind)})" for id in ids)
     query = f"SELECT txstore_describe(column1, column2) FROM (VALUES {values}) v"
     rows = database.connection.rows(query) if ids else []

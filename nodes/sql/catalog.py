@@ -43,6 +43,7 @@ class Catalog:
         self._code: set[str] = set()  # the names of routines and triggers
         self.implicit: dict[str, TableDef] = {}  # the entries of IMPLICIT_KINDS
         self.shared: dict[str, TableDef] = {}  # those of SHARED_KINDS
+        self.of_jobs: dict[str, TableDef] = {}  # those that some schema change has staged
         for entry in entries:
             self.put(entry)
 
@@ -59,6 +60,8 @@ class Catalog:
             self.implicit[entry.name] = entry
         if entry.kind in SHARED_KINDS:
             self.shared[entry.name] = entry
+        if entry.job_id:
+            self.of_jobs[entry.name] = entry
         for dep in entry.depends_on:
             self._dependents.setdefault(dep, {})[entry.name] = None
 
@@ -68,6 +71,7 @@ class Catalog:
         if entry is not None:
             self.implicit.pop(name, None)
             self.shared.pop(name, None)
+            self.of_jobs.pop(name, None)
             if self.by_id.get(entry.id) is entry:
                 del self.by_id[entry.id]
             if self._by_first_id.get(entry.first_id) is entry:

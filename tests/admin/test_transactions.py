@@ -109,7 +109,10 @@ def test_a_single_shard_transaction_is_decided_by_the_entry_of_its_shard() -> No
     committed = TraceStep(BEGUN_US, 3, "s1", "committed", {"term": 4, "slot": 99, "commit_ts": 7})
     aborted = TraceStep(BEGUN_US, 3, "s1", "aborted", {"term": 4, "slot": 99, "reason": "fenced"})
     assert context_of(steps=[committed])["decision"] == "commit, by s1 in term 4, slot 99"
-    assert context_of(steps=[aborted])["decision"] == "abort, by s1 in term 4, slot 99"
+    fenced = TxnStatus(TXN, "aborted", "did_not_happen", 0, "fenced")
+    assert context_of(status=fenced, steps=[aborted])["decision"] == "abort, by s1 in term 4, slot 99"
+    # An anchor applies a fence even if the commit group has committed.
+    assert context_of(steps=[aborted])["decision"].startswith("commit")
 
 
 def test_each_shard_shows_its_vote_and_its_end() -> None:

@@ -322,7 +322,7 @@ def has_expired(job_id: str, now_us: int) -> bool:
 
 
 def _staged_by(request: DdlRequest, entries: Catalog) -> list[TableDef]:
-    return [each for each in entries.by_name.values() if each.job_id == request.job_id]
+    return [each for each in entries.of_jobs.values() if each.job_id == request.job_id]
 
 
 def _has_new_limits(old: TableDef, new: TableDef) -> bool:

@@ -30,6 +30,8 @@ class ShardPair:
         with patch.multiple(spilling, MAX_BUFFERED_ROWS=10**9, SPILL_ROWS=10**9):
             self._deliver(self.shards[1], message)
         spilled, in_memory = [shard.host.take_sent(StepResponse) for shard in self.shards]
+        for response in spilled + in_memory:
+            response.may_spill = False  # this announces the very difference between the shards
         assert repr(spilled) == repr(in_memory)
         return in_memory
 
