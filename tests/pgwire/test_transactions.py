@@ -24,6 +24,7 @@ from tests.support.sql_server import PASSWORD, SqlServer, serve_sql
 from tests.support.tiers import long
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 from txstore.errors import OutcomeUnknown
+from txstore.protocol import ids
 
 Connection = psycopg.Connection[Any]
 
@@ -128,6 +129,25 @@ def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Con
         committed.update(id for id, fence in fences.items() if scalar(auditor, fence) == "committed")
         assert {id for (id,) in auditor.execute(f"TABLE {table}_ledger")} == committed
         assert scalar(auditor, f"SELECT sum(balance) FROM {table}") == 1000
+
+
+def test_a_commit_in_one_phase_and_its_status_survive_the_kill_of_the_anchors_leader(
+    server: SqlServer, connection: Connection, table: str
+) -> None:
+    deposit = f"UPDATE {table} SET balance = balance + 1 WHERE id = 1"
+    for sql in ("BEGIN", deposit, "ROLLBACK", "BEGIN", deposit, "COMMIT"):  # the first block makes the plan
+        connection.execute(sql)
+    txn = scalar(connection, "SHOW txstore.last_transaction")
+    anchor = ids.anchor_of(ids.from_text(txn))
+    with server.cluster.client() as client:
+        steps = from_all_nodes(lambda: client.trace(txn)).steps
+    assert {step.group for step in steps if step.group} == {anchor}
+    server.cluster.kill(server.cluster.leader_of(anchor))
+    server.cluster.wait_ready(caught_up=True)
+    server.cluster.stabilize()
+    with server.connect() as auditor:
+        assert scalar(auditor, "SELECT txstore.fence(%s)", txn) == "committed"
+        assert scalar(auditor, f"SELECT balance FROM {table} WHERE id = 1") == 101
 
 
 def test_an_unknown_outcome_names_its_transaction_and_is_not_retryable() -> None:

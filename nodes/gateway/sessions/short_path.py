@@ -47,12 +47,9 @@ class ShortPath:
     def learn(self, sql: str, command: SqlCommand, params: Row) -> None:
         """Takes a statement that has run in the general way."""
         is_step = command.kind == WRITE and not params and self._session.transactions.takes_known_steps
-        if (
-            not (command.kind == READ or is_step)
-            or command.tokens
-            or command.may_read_catalogs
-            or len(sql) > CACHED_CHARACTERS
-        ):
+        if command.kind != READ and not is_step:
+            return
+        if command.tokens or command.may_read_catalogs or len(sql) > CACHED_CHARACTERS:
             return
         if self._is_open() and not command.literals and length_of(params) < CACHED_CHARACTERS:
             settings = self._session.settings
