@@ -95,7 +95,7 @@ def test_a_truncated_box_is_reported_with_a_remedy_that_works(
         patch.setattr(introspection, "_column", lambda new, *more: column(replace(new, before="(1"), *more))
         store.execute("ALTER TABLE p ADD c box NOT NULL DEFAULT '(1,1),(0,0)'")
     store.execute("INSERT INTO p VALUES (0, '(2,2),(0,0)')")
-    for sql in ("DELETE FROM p", "ALTER TABLE p ADD CHECK (id < 9)"):
+    for sql in ("DELETE FROM p WHERE area(c) > 0", "ALTER TABLE p ADD CHECK (id < 9)"):
         message = str(store.submit(sql)())
         assert """the table p has a damaged row where "id" = '1' """ in message
     store.execute(message.split("`")[1], "UPDATE p SET c = DEFAULT WHERE c = '(1'")
