@@ -19,7 +19,7 @@ from typing import Any
 import psutil
 
 from benchmarks import processes
-from benchmarks.store import NODES, SHARDS, fill
+from benchmarks.store import NODES, fill
 from tests.support.cluster import ROOT, free_ports
 from txstore.client import Cluster
 from txstore.server.config.data_dir import DataDir
@@ -31,7 +31,7 @@ CANARY_S = 10.0  # beat needs this long to see that the canary is off and to fin
 
 
 class LauncherProcess:
-    """Runs the `up` of a checkout, with `directory` as its data directory."""
+    """Runs the `up` of a checkout with its default topology, and with `directory` as its data directory."""
 
     def __init__(self, directory: Path, checkout: Path = ROOT) -> None:
         self._checkout = checkout
@@ -41,8 +41,7 @@ class LauncherProcess:
         self.sql_port = first + NODES + 1
         self.environment = {
             **os.environ, "TXSTORE_HOME": str(directory), "TXSTORE_WEB_PORT": str(self.web_port),
-            "TXSTORE_NODE_PORT": str(first), "TXSTORE_NODES": str(NODES), "TXSTORE_SHARDS": str(SHARDS),
-            "TXSTORE_REPLICAS": "3", "TXSTORE_COMPILE": "0", "TXSTORE_SQL_PORT": str(self.sql_port),
+            "TXSTORE_NODE_PORT": str(first), "TXSTORE_COMPILE": "0", "TXSTORE_SQL_PORT": str(self.sql_port),
         }  # fmt: skip
         self._process: subprocess.Popen[bytes] | None = None
 

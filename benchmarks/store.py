@@ -28,11 +28,13 @@ from txstore.client.threads import BlockingEnvironment, run
 from txstore.protocol.credentials import load_credential
 from txstore.protocol.messages import ErrorResponse, ExecuteRequest, ToClient
 from txstore.protocol.requests import Request, Statement
+from txstore.server.config.data_dir import Topology
 
 if TYPE_CHECKING:
     from benchmarks.loadgen import LoadRecorder
 
-NODES, SHARDS = 3, 6
+NODES = Topology.nodes
+SHARDS = Topology.shards
 ROWS_PER_INSERT = 500
 TABLE = "CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL)"
 DEBIT = "UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1"
