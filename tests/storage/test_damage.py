@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from nodes.storage.sqlite import connection
+from nodes.storage.sqlite.connection import PAGE_BYTES
 from nodes.storage.sqlite.decisions import SqliteDecisions
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.view import StoreView
 from tests.storage.bank import apply, commits, reads, rows_now, with_accounts, writes
 from txstore.errors import StoreDamaged
 
-HEADER_BYTES, PAGE_BYTES = 100, 4_096
+HEADER_BYTES = 100
 MARKER = "a note that is easy to find"
 READ = reads("SELECT note FROM t2_1 WHERE id = 5", snapshot_sql="SELECT note FROM t2_1 WHERE id = 5 AND _ts <= ?")
 
@@ -124,3 +128,28 @@ def test_a_copy_has_checksums_of_its_own_whatever_was_in_the_write_ahead_log(tmp
     flip(tmp_path / "s1.2.db")
     with pytest.raises(StoreDamaged):
         copy_store(tmp_path / "s1.2.db")
+
+
+@pytest.mark.parametrize("page_bytes", [4_096, PAGE_BYTES], ids=["as in 0.4.0", "as today"])
+def test_a_store_keeps_the_size_of_its_pages_and_so_does_its_copy(tmp_path: Path, page_bytes: int) -> None:
+    with patch.object(connection, "PAGE_BYTES", page_bytes):
+        create_store(tmp_path / "s1.1.db")
+    with closing(SqliteEngine(tmp_path / "s1.1.db")) as engine:
+        commits(engine, 30, writes("UPDATE t2_1 SET note = ?", "long" * 100))
+        with closing(engine.copy()) as copy:
+            content = copy.read(0, copy.size)
+        (tmp_path / "s1.2.db").write_bytes(content)
+        with closing(SqliteEngine(tmp_path / "s1.2.db")) as other:
+            assert rows_now(other) == rows_now(engine)
+    assert int.from_bytes(content[16:18], "big") == page_bytes
+    copy_store(tmp_path / "s1.2.db")
+
+
+def test_rows_of_a_kilobyte_take_little_more_than_their_size(tmp_path: Path) -> None:
+    count = 1_000
+    note = "x" * 1_100
+    with closing(with_accounts(SqliteEngine(tmp_path / "s1.1.db"))) as engine:
+        empty_bytes = engine.used_bytes()
+        insert = "INSERT INTO t2_1 (id, balance, note) SELECT value, 0, ? FROM json_each(?)"
+        commits(engine, 20, writes(insert, note, str(list(range(count)))))
+        assert engine.used_bytes() - empty_bytes < 1.3 * count * len(note)

@@ -100,9 +100,12 @@ def _readable(table: str, column: str) -> bool:
 
 RESULT_ROWS, RESULT_BYTES = 10_000, MAX_MESSAGE_BYTES
 
+# A row stays within its page only if it fills at most a quarter of it. Otherwise its rest takes a whole further page,
+# so with SQLite's default of 4 KiB, rows of 1 KB took four times their size. The files of 0.4.0 keep that default.
+PAGE_BYTES = 8 << 10
 _STATEMENT_CACHE_SIZE = 512
 _CACHE_KIB = 5_120
-_CHECKPOINT_PAGES = 4_000  # 16 MiB of WAL: a checkpoint syncs, so it should be rare
+_CHECKPOINT_BYTES = 16 << 20  # of WAL: a checkpoint syncs, so it should be rare
 _WAL_KEPT_BYTES = 32 << 20
 _BUSY_MS = 5_000
 _VALUE_BYTES = MAX_MESSAGE_BYTES  # a user's statement must not build values that no result could carry
@@ -213,11 +216,11 @@ def open_file(path: Path | None, clock: Callable[[], float]) -> SqliteConnection
         raise storage_error(error, path) from error
     try:
         if path is not None:
-            enable_checksums(db)
+            set_page_format(db, PAGE_BYTES)
         db.pragma("journal_mode", "wal")
         db.pragma("synchronous", "NORMAL")
         db.pragma("journal_size_limit", _WAL_KEPT_BYTES)
-        db.wal_autocheckpoint(_CHECKPOINT_PAGES)
+        db.wal_autocheckpoint(_CHECKPOINT_BYTES // db.pragma("page_size"))
         db.pragma("cache_size", -_CACHE_KIB)
     except (*STORAGE_ERRORS, ReplicaStopped) as error:
         db.close(True)
@@ -225,8 +228,9 @@ def open_file(path: Path | None, clock: Callable[[], float]) -> SqliteConnection
     return SqliteConnection(db, clock)
 
 
-def enable_checksums(db: apsw.Connection) -> None:
-    """Enables checksums for a new file."""
+def set_page_format(db: apsw.Connection, page_bytes: int) -> None:
+    """Gives a new file pages of this size, with checksums. An existing file keeps its format."""
+    db.pragma("page_size", page_bytes)
     db.reserve_bytes(reserve=_CHECKSUM_BYTES)
 
 

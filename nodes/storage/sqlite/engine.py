@@ -59,7 +59,7 @@ from txstore.errors import ExpectationFailed, ReplicaStopped, SnapshotTooOld, St
 MAX_IMAGES = 10_000
 SMALL_TABLE_ROWS = 200
 MAX_COMPARED_VERSIONS = 1_000  # of one key prefix, on the event loop
-MAX_DIRTY_ROWS = 256  # rows; each may touch a few of the thousand pages that the cache holds
+MAX_DIRTY_ROWS = 128  # rows; each may touch a few of the 600 pages that the cache holds
 
 _ENGINE_TABLES = """
 CREATE TABLE engine_prepared (txn BLOB PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from nodes.sql.schema import TableDef, quote
 from nodes.storage.sqlite import spills
 from nodes.storage.sqlite.child import key_filter
-from nodes.storage.sqlite.connection import enable_checksums, require_checksums
+from nodes.storage.sqlite.connection import PAGE_BYTES, require_checksums, set_page_format
 from nodes.storage.sqlite.engine import SqliteEngine
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from nodes.storage.sqlite.layout import Layout, layout_of
@@ -55,7 +55,7 @@ class CopySlots(msgspec.Struct, array_like=True, tag="copy slots"):
         Path(self.path).unlink(missing_ok=True)  # a task may be started again
         os.close(os.open(self.path, os.O_CREAT | os.O_EXCL, 0o600))
         with closing(apsw.Connection(self.path, flags=apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_URI)) as db:
-            enable_checksums(db)
+            set_page_format(db, PAGE_BYTES)
             db.pragma("journal_mode", "off")
             db.pragma("user_version", 1)  # only pages written after the first one get checksums
             db.execute("ATTACH ? AS parent", (f"{parent.absolute().as_uri()}?mode=ro",))

@@ -21,7 +21,7 @@ import apsw
 
 from nodes.core.engine import StoreBlocked
 from nodes.core.membership import Configuration, Members, decode_members, encode_members
-from nodes.storage.sqlite.connection import enable_checksums, open_file, require_checksums
+from nodes.storage.sqlite.connection import open_file, require_checksums, set_page_format
 from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
 
@@ -240,7 +240,7 @@ class SqliteStore:
         copied = apsw.Connection(str(target))
         try:
             copied.pragma("synchronous", "OFF")
-            enable_checksums(copied)
+            set_page_format(copied, source.pragma("page_size"))  # another size would put checksums within rows
             copied.pragma("user_version", 1)  # only pages written after the first one get checksums
             with copied.backup("main", source, "main") as backup:
                 backup.step()  # copies all pages in one read transaction
