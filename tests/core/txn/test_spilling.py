@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import tracemalloc
 from typing import Any
 
 import pytest
 
 from nodes.core import limits
+from nodes.core.engine import SpillInfo, StoreBlocked
+from nodes.core.entry import Entry
 from nodes.core.locks import X
 from nodes.core.txn.entries import AdvanceWatermarks, EndTxn, PrepareTxn, Spill, UndoSpill, encode
 from nodes.core.txn.messages import CONFIRM, ENDED, PREPARE, TIMED_OUT, WOUNDED, Outcome, Refused, StepResponse, Voted
 from nodes.core.txn.participant import spilling
+from nodes.core.txn.participant.state import WriteBuffer
 from nodes.sql.schema import Fragment, Image, Lock
 from tests.core.txn.fakes import execute, select, step_of, update
 from tests.core.txn.spilling_shard import BEFORE, OLDER, TABLE, TXN, YOUNGER, SpillingShard, assert_undone
@@ -196,3 +200,28 @@ def test_one_step_has_a_limit_on_its_bytes(shard: SpillingShard, monkeypatch: py
 def test_a_full_disk_refuses_more_spills(shard: SpillingShard) -> None:
     shard.host.refusal = Unavailable("the disk is full").info
     assert error_of_next_step(shard, 3, inserts(5, 6, 7)) == "the disk is full"
+
+
+def test_nobody_reads_rows_whose_undo_is_not_written(shard: SpillingShard, monkeypatch: pytest.MonkeyPatch) -> None:
+    def blocked() -> None:
+        raise StoreBlocked("database or disk is full")
+
+    state = shard.machine.state
+    monkeypatch.setattr(shard.engine, "begin", blocked)
+    state.apply([Entry(state.applied + 1, state.epoch, encode(UndoSpill(TXN, 2)))])
+    state.flush_for([Fragment(0, "SELECT 1", [], [(3, 1)], [Lock(3, b"", "S")], writes=False)])
+    with pytest.raises(StoreBlocked):
+        state.flush_for([select(3)])
+
+
+def test_an_undo_costs_the_same_however_many_tables_its_transaction_has() -> None:
+    """A migration undoes one spill for each of its tables, so anything else would make its rollback quadratic."""
+    spilled = SpillInfo(1)
+    spilled.tables.update(range(100_000))
+    tracemalloc.start()
+    try:
+        WriteBuffer().spill(UndoSpill(TXN, 1), spilled)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < len(spilled.tables)

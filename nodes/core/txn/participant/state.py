@@ -14,7 +14,7 @@ While the store is blocked (`StoreBlocked`), applied entries stay in memory and 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -372,7 +372,7 @@ class WriteBuffer:
 
     __slots__ = (
         "_changes", "image_count", "advances_watermarks", "ancestors", "ended", "has_ddl", "has_spilled_ddl",
-        "members", "outcomes", "prepared", "rows",
+        "members", "outcomes", "prepared", "rows", "_undone",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -382,6 +382,7 @@ class WriteBuffer:
         self.members: Configuration | None = None
         self.rows: set[Resource] = set()
         self.ancestors: set[Resource] = set()  # the tables and key prefixes above `rows`
+        self._undone: list[set[int]] = []  # the tables that each undone spill may have changed
         self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
         self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
@@ -403,10 +404,11 @@ class WriteBuffer:
         """Adds an entry of a transaction with these spills. It fills the buffer, because many more will follow."""
         self._changes.append(entry)
         self.image_count += MAX_IMAGES
-        tables: Iterable[int] = spilled.tables  # an undo does not name its own
         if isinstance(entry, Spill):
             tables = [entry.images[0].table] if entry.ddl is None else entry.ddl.ids
-        self.rows.update([(table, b"") for table in tables])
+            self.rows.update([(table, b"") for table in tables])
+        else:  # an undo does not name its tables, and copying all would make the rollback of a migration quadratic
+            self._undone.append(spilled.tables)
         self.has_spilled_ddl |= entry.number in spilled.ddl
 
     def publish(self, entry: EndTxn, has_ddl: bool) -> None:
@@ -421,7 +423,7 @@ class WriteBuffer:
 
     def overlaps(self, fragments: Sequence[Fragment]) -> bool:
         """Returns whether the fragments might read an unwritten change. Snapshots also read the watermarks."""
-        if self.advances_watermarks:
+        if self.advances_watermarks or (self._undone and self._overlaps_undone(fragments)):
             return True
         rows = self.rows
         for fragment in fragments if rows else ():
@@ -431,6 +433,11 @@ class WriteBuffer:
                 if (lock.table, lock.key) in rows:
                     return True
         return False
+
+    def _overlaps_undone(self, fragments: Sequence[Fragment]) -> bool:
+        used = {table for fragment in fragments for table, _ in fragment.tables}
+        used.update([lock.table for fragment in fragments for lock in fragment.locks])
+        return not all(used.isdisjoint(tables) for tables in self._undone)
 
     def _overlaps_ranges(self, fragment: Fragment) -> bool:
         """A statement that writes or locks the rows that it finds may look beyond its planned locks."""
