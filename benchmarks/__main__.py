@@ -30,6 +30,7 @@ from benchmarks import (
     contended,
     drivers,
     footprint,
+    growth,
     large_tables,
     loadgen,
     loading,
@@ -94,6 +95,7 @@ METRICS: dict[str, Callable[[Path, argparse.Namespace], dict[str, Any]]] = {
     "queries": queries.measure,
     "up": footprint.measure,
     "loading": loading.measure,
+    "growth": growth.measure,
     "large-tables": large_tables.measure,
     "connections": drivers.measure,
 }

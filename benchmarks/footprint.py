@@ -1,12 +1,13 @@
 """Measures the idle cost of `up` with the accounts loaded, and how soon `make up` is ready on that data directory.
 
 Memory is the Pss after the idle time. CPU is measured twice: for all programs as they are, and then for the nodes
-without the canary, which is a transaction.
+without the canary, which is a transaction. At the end, a node is killed, and the health checks must notice that.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
 import signal
@@ -15,11 +16,13 @@ import sys
 import time
 from pathlib import Path
 from typing import Any
+from urllib.request import ProxyHandler, Request, build_opener
 
 import psutil
 
 from benchmarks import processes
 from benchmarks.store import NODES, fill
+from monitoring.checks.states import FAIL
 from tests.support.cluster import ROOT, free_ports
 from txstore.client import Cluster
 from txstore.server.config.data_dir import DataDir
@@ -27,6 +30,7 @@ from txstore.server.launcher.up import is_free, not_ready_reason
 
 BALANCE = 1_000
 TIMEOUT_S = 300.0  # a first start installs PostgreSQL
+POLL_S = 0.25
 CANARY_S = 10.0  # beat needs this long to see that the canary is off and to finish its last run
 
 
@@ -42,6 +46,7 @@ class LauncherProcess:
         self.environment = {
             **os.environ, "TXSTORE_HOME": str(directory), "TXSTORE_WEB_PORT": str(self.web_port),
             "TXSTORE_NODE_PORT": str(first), "TXSTORE_COMPILE": "0", "TXSTORE_SQL_PORT": str(self.sql_port),
+            "TXSTORE_RESTART_S": "never",
         }  # fmt: skip
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -75,6 +80,24 @@ class LauncherProcess:
         command = [sys.executable, "manage.py", "shell", "--no-imports", "-c", f"{off} t.enabled = False; t.save()"]
         subprocess.run(command, cwd=self._checkout, env=self.environment, check=True)
 
+    def seconds_until_reported(self, node: int) -> float:
+        """Kills a node, and waits for the health event of its failure."""
+        earlier = self._count_failures(node)
+        os.kill(int(self.data_dir.node_pid_file(node).read_text()), signal.SIGKILL)
+        killed = time.monotonic()
+        while self._count_failures(node) == earlier:
+            if time.monotonic() - killed > TIMEOUT_S:
+                raise RuntimeError(f"no health check has reported n{node}; see {self.data_dir.path}")
+            time.sleep(POLL_S)
+        return time.monotonic() - killed
+
+    def _count_failures(self, node: int) -> int:
+        """Counts recorded events, because `/api/v1/health` asks the nodes itself and would not need Celery."""
+        url = f"http://127.0.0.1:{self.web_port}/api/v1/health/flips?check=node_answers&subject=n{node}"
+        headers = {"Authorization": f"Bearer {self.data_dir.api_token_file.read_text().strip()}"}
+        with build_opener(ProxyHandler({})).open(Request(url, headers=headers), timeout=TIMEOUT_S) as response:
+            return sum(event["after"] == FAIL for event in json.load(response)["results"])
+
     def stop(self) -> None:
         if self._process is not None and self._process.poll() is None:
             os.kill(int(self.data_dir.pid_file.read_text()), signal.SIGTERM)
@@ -83,7 +106,7 @@ class LauncherProcess:
 
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns `nodes_mb`, `all_mb`, each program's `mb` (10^6 bytes of Pss), `all_cpu_percent`, the nodes'
-    `cpu_percent` and `ready_s`."""
+    `cpu_percent`, `ready_s` and `reported_s`."""
     up = LauncherProcess(directory)
     try:
         up.start([sys.executable, "manage.py", "up"])
@@ -97,6 +120,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         up.disable_canary()
         time.sleep(min(CANARY_S, options.idle_seconds))
         cpu = processes.cpu_percent([found[name][0] for name in nodes], options.cpu_seconds)
+        reported_s = up.seconds_until_reported(NODES)
         up.stop()
         ready_s = up.start(["make", "--silent", "up"])
     finally:
@@ -109,6 +133,7 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
         "all_cpu_percent": round(all_cpu, 2),
         "cpu_percent": round(cpu, 2),
         "ready_s": round(ready_s, 2),
+        "reported_s": round(reported_s, 1),
     }
 
 

@@ -67,17 +67,18 @@ def test_the_cpu_time_of_the_resting_side_is_deducted() -> None:
 def test_a_figure_is_evaluated_by_its_worst_round() -> None:
     targets = {(target.subject, target.metric): target.threshold for target in report.LIMIT_TARGETS}
     assert targets == {
-        ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 900,
-        ("up", "all_cpu_percent"): 5,
-        ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("shop", "latency"): 3, ("shop", "tpcb_failed"): 0,
-        ("shop", "mix"): 0.45, ("shop", "select_simple"): 0.15, ("shop", "select_prepared"): 0.15,
+        ("nodes", "first_s"): 5, ("nodes", "again_s"): 5, ("up", "nodes_mb"): 300, ("up", "all_mb"): 600,
+        ("up", "all_cpu_percent"): 6, ("up", "reported_s"): 15, ("shop", "tpcb_simple"): 0.25,
+        ("growth", "late_statement"): 1.5, ("growth", "late_table"): 1.5, ("growth", "disk"): 1.5,
+        ("up", "cpu_percent"): 5, ("up", "ready_s"): 12, ("shop", "latency"): 1.9, ("shop", "tpcb_failed"): 0,
+        ("shop", "mix"): 0.5, ("shop", "select_simple"): 0.15, ("shop", "select_prepared"): 0.15,
         ("loading", "load_s"): 5, ("loading", "revenue_s"): 2, ("connections", "idle_kb"): 100,
-        ("shop", "report"): 3, ("shop", "bulk_create"): 3, ("shop", "pgbench_init"): 10,
+        ("shop", "report"): 3, ("shop", "bulk_create"): 2, ("shop", "pgbench_init"): 8,
         ("large-tables", "first_ratio"): 5, ("large-tables", "repeated_ratio"): 3,
     }  # fmt: skip
     for (subject, figure), target in targets.items():
         blank = {other: limit for (of, other), limit in targets.items() if of == subject}
-        worse = -0.1 if figure in ("mix", "select_simple", "select_prepared") else 0.1
+        worse = -0.1 if figure in ("mix", "select_simple", "select_prepared", "tpcb_simple") else 0.1
         for worst, met in ((target, True), (target + worse, False)):
             rounds = [{"subject": subject, **blank, figure: value} for value in (target - worse, worst, target)]
             found = {verdict["figure"]: verdict["met"] for verdict in report.verdicts([], rounds)}
