@@ -36,9 +36,8 @@ def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
             (postgres_bytes,) = postgres.execute("SELECT pg_total_relation_size('notes')").fetchall()[0]
         with psycopg.connect(store_dsn, autocommit=True) as store:
             _copy_notes(store, note_count)
-            store.execute("SELECT count(*) FROM notes")  # a scan makes the leaders write their buffers
-            store_bytes = _replica_bytes(directory / "store")
             late_statement = _late_over_early(store, _writes(min(STATEMENTS, options.rows)))
+            store_bytes = _replica_bytes(directory / "store")  # by now, the followers have written the notes too
             late_table = _late_over_early(store, _new_tables(min(TABLES, options.rows // 10)))
     return {"late_statement": late_statement, "late_table": late_table, "disk": round(store_bytes / postgres_bytes, 2)}
 
