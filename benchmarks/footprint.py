@@ -16,7 +16,7 @@ import sys
 import time
 from pathlib import Path
 from typing import Any
-from urllib.request import ProxyHandler, Request, build_opener
+from urllib.request import Request
 
 import psutil
 
@@ -25,6 +25,7 @@ from benchmarks.store import NODES, fill
 from monitoring.checks.states import FAIL
 from tests.support.cluster import ROOT, free_ports
 from txstore.client import Cluster
+from txstore.http_client import direct_opener
 from txstore.server.config.data_dir import DataDir
 from txstore.server.launcher.up import is_free, not_ready_reason
 
@@ -95,7 +96,7 @@ class LauncherProcess:
         """Counts recorded events, because `/api/v1/health` asks the nodes itself and would not need Celery."""
         url = f"http://127.0.0.1:{self.web_port}/api/v1/health/flips?check=node_answers&subject=n{node}"
         headers = {"Authorization": f"Bearer {self.data_dir.api_token_file.read_text().strip()}"}
-        with build_opener(ProxyHandler({})).open(Request(url, headers=headers), timeout=TIMEOUT_S) as response:
+        with direct_opener(None).open(Request(url, headers=headers), timeout=TIMEOUT_S) as response:
             return sum(event["after"] == FAIL for event in json.load(response)["results"])
 
     def stop(self) -> None:

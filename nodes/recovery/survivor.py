@@ -244,9 +244,12 @@ class Survivor:
 
     def _is_kept(self, txn: bytes) -> bool:
         """A tail may have a late copy of an entry whose transaction had already committed."""
-        if ids.commit_group_of(txn) not in self._replicas:
+        return any(self._has_committed(group, txn) for group in (ids.commit_group_of(txn), ids.anchor_of(txn)))
+
+    def _has_committed(self, group: str, txn: bytes) -> bool:
+        if group not in self._replicas:
             return False
-        store = self._replicas[ids.commit_group_of(txn)].store
+        store = self._replicas[group].store
         if isinstance(store, SqliteDecisions):
             return (record := store.decision(txn)) is not None and bool(decode_decision(record).commit)
         record = cast(SqliteEngine, store).outcome(txn, is_commit_group=True)

@@ -74,7 +74,7 @@ class KnownStatement:
                     return None
                 params = params + [as_parameter(self._variable_types[at], each) for at, each in enumerate(literals)]
             bound = self._binder.bind(0, params, gateway.host.shards, -1, now_us, True, statement_us)
-        except (StoreError, BudgetExceeded):
+        except Exception:  # the general way reports the error, also that of a bug
             return None
         finally:
             LOOP_BUDGET.end()

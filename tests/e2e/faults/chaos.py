@@ -22,6 +22,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from nodes.storage.sqlite.connection import PAGE_BYTES
 from tests.e2e.faults.histories import FaultyCluster
 from tests.e2e.faults.kill import BankTest, Round
 from tests.support.clocks import ClockedCluster
@@ -34,7 +35,6 @@ FAULT_S = 6.0
 MAX_RECOVERY_S = 60.0  # a slower recovery is a violation
 DISK = "1500m"
 CONSTANTS = {"segment_bytes": 1_000_000, "compact_bytes": 1_000_000}
-PAGE_BYTES = 4_096
 
 
 class ChaosCluster(ClockedCluster, FaultyCluster):

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.faults.chaos import PAGE_BYTES, flip_bits
+from nodes.storage.sqlite.connection import PAGE_BYTES
+from tests.e2e.faults.chaos import flip_bits
 from tests.support.cluster import LocalCluster, running_cluster
 from tests.support.tiers import long
 from tests.support.waiting import eventually

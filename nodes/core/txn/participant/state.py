@@ -382,7 +382,7 @@ class WriteBuffer:
         self.members: Configuration | None = None
         self.rows: set[Resource] = set()
         self.ancestors: set[Resource] = set()  # the tables and key prefixes above `rows`
-        self._undone: list[set[int]] = []  # the tables that each undone spill may have changed
+        self._undone: set[SpillInfo] = set()  # an undo may have changed any of their tables
         self.has_ddl = False  # only the engine knows the tables, so DDL must be written before anything follows
         self.has_spilled_ddl = False  # this may wait for a blocked store, because its tables stay locked
         self.advances_watermarks = False
@@ -408,7 +408,7 @@ class WriteBuffer:
             tables = [entry.images[0].table] if entry.ddl is None else entry.ddl.ids
             self.rows.update([(table, b"") for table in tables])
         else:  # an undo does not name its tables, and copying all would make the rollback of a migration quadratic
-            self._undone.append(spilled.tables)
+            self._undone.add(spilled)
         self.has_spilled_ddl |= entry.number in spilled.ddl
 
     def publish(self, entry: EndTxn, has_ddl: bool) -> None:
@@ -437,7 +437,7 @@ class WriteBuffer:
     def _overlaps_undone(self, fragments: Sequence[Fragment]) -> bool:
         used = {table for fragment in fragments for table, _ in fragment.tables}
         used.update([lock.table for fragment in fragments for lock in fragment.locks])
-        return not all(used.isdisjoint(tables) for tables in self._undone)
+        return not all(used.isdisjoint(spilled.tables) for spilled in self._undone)
 
     def _overlaps_ranges(self, fragment: Fragment) -> bool:
         """A statement that writes or locks the rows that it finds may look beyond its planned locks."""
