@@ -1,18 +1,41 @@
-"""Makes the worker wait for the migrations, and keeps it alive when it loses Redis with unacknowledged tasks."""
+"""Makes the worker wait for the migrations, survive the loss of Redis with unacknowledged tasks, and stop in time."""
 
+import logging
+import os
+import threading
+import time
 from typing import Any
 
-from celery.signals import worker_init
-from celery.worker import consumer
+from celery.signals import worker_init, worker_shutting_down
+from celery.worker import consumer, state
 
 from txstore.server.launcher.database import wait_until_migrated
 from txstore.server.state import follower
+
+STOP_S = 4.0  # `up` kills a program five seconds after SIGTERM, and Docker after fifteen
+
+logger = logging.getLogger(__name__)
 
 
 @worker_init.connect
 def wait_for_database(**_: Any) -> None:
     wait_until_migrated()
     follower.start()
+
+
+@worker_shutting_down.connect
+def limit_shutdown(**_: Any) -> None:
+    """Celery waits for every running task, but a self-check or a name lookup can take minutes."""
+    threading.Thread(target=_abandon_slow_tasks, daemon=True).start()
+
+
+def _abandon_slow_tasks() -> None:
+    """Ends the process, because Python cannot stop a thread. To a task, that is a crash, which it must survive."""
+    while True:
+        time.sleep(STOP_S)
+        if names := sorted({request.name for request in list(state.active_requests)}):
+            logger.warning("the worker stops without waiting for the end of %s", ", ".join(names))
+            os._exit(0)
 
 
 class Consumer(consumer.Consumer):
