@@ -378,13 +378,12 @@ def test_a_flush_does_not_keep_a_terminated_session_from_its_sync(server, connec
             assert raw.send()[-1].startswith("Z") == scalar(connection, f"SELECT count(*) FROM {table} WHERE id = {id}")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "second"),
     [
         ("BEGIN; UPDATE {} SET balance = 0", "BEGIN; SELECT pg_advisory_xact_lock(261)"),
-        ("BEGIN; SELECT pg_advisory_xact_lock(262)", "BEGIN; SELECT pg_advisory_xact_lock(261)"),
-        ("BEGIN; UPDATE {} SET balance = 0", "SELECT pg_advisory_lock(261)"),
+        long("BEGIN; SELECT pg_advisory_xact_lock(262)", "BEGIN; SELECT pg_advisory_xact_lock(261)"),
+        long("BEGIN; UPDATE {} SET balance = 0", "SELECT pg_advisory_lock(261)"),
     ],
 )
 def test_a_deadlock_with_an_advisory_lock_has_one_victim(
@@ -407,6 +406,21 @@ def test_a_deadlock_with_an_advisory_lock_has_one_victim(
         assert "waited for the lock advisory:26" in message
         assert message.count("in one order") == 1
         other.execute("SELECT pg_advisory_unlock_all()")
+
+
+def test_a_wait_for_an_advisory_lock_fails_if_its_transaction_was_aborted(
+    server: SqlServer, connection: Connection, table: str
+) -> None:
+    """The lock is free, so the wait makes no report, from which it could learn of the abort."""
+    with closing(server.connect()) as victim:
+        victim.execute(f"BEGIN; UPDATE {table} SET balance = 0")
+        with server.cluster.operator() as operator:
+            (running,) = [each for each in operator.running().running if table in " ".join(each.statements)]
+            operator.cancel(running.id)
+        with pytest.raises(psycopg.OperationalError):
+            victim.execute("SELECT pg_advisory_xact_lock(267)")
+        victim.execute("ROLLBACK")
+        assert scalar(connection, "SELECT pg_try_advisory_xact_lock(267)")
 
 
 def test_an_implicit_transaction_is_not_retried_into_the_same_deadlock(server: SqlServer, table: str) -> None:

@@ -153,7 +153,9 @@ class Disasters:
     def _check_outcomes(self, stores: dict[str, Any], kept: set[bytes], point: RecoveryPoint) -> None:
         """The status of a transaction, and its idempotency key, must agree with the rows."""
         for txn in self.model.committed:
-            if (store := stores.get(group := ids.commit_group_of(txn))) is None:
+            is_anchored = bool(ids.anchor_of(txn)) and txn not in self.model.decisions
+            group = ids.anchor_of(txn) if is_anchored else ids.commit_group_of(txn)
+            if (store := stores.get(group)) is None:
                 require(txn not in kept or ids.group_code(group) in point.splits, "prefix", f"{group} is missing")
                 continue
             if isinstance(store, SqliteEngine):

@@ -262,6 +262,8 @@ class Transactions:
         txn = self.block.txn if self.block else None
         try:
             await self.locks.reserve(request, txn)
+            if txn is not None and isinstance(txn.outcome, StoreError):
+                raise txn.outcome  # a deadlock's victim can get the lock before its next report tells it of the abort
         except StoreError as error:
             self._priority = priority_in(error) or self._priority
             if txn is not None and error.info.sqlstate == DEADLOCK_DETECTED:
