@@ -47,7 +47,7 @@ help:
 	@echo "make tpch           compare the results of TPC-H's queries with PostgreSQL's (ARGS=\"--scale 0.01\")"
 	@echo
 	@echo "Longer tests:"
-	@echo "make test-long      run load, long fault runs, full matrices, mutants, compiled nodes and the image; it takes over an hour"
+	@echo "make test-long      run load, long fault runs, full matrices, mutants, compiled nodes and the image; it takes over two hours"
 	@echo "make fuzz           search for bugs with fresh seeds (MINUTES=10)"
 	@echo "make sim            run the deterministic simulators of one log and of a whole cluster (SEEDS=200)"
 	@echo "make protocol-fuzz  send malformed messages to the SQL server (ROUNDS=100000)"

@@ -23,7 +23,7 @@ from tests.support.tiers import long
 
 # These reach all branches. After a change to the protocol, the test may need more, and then prints them.
 COVERING_SEEDS = (
-    *range(13), 17, 20, 35, 36, 38, 48, 57, 67, 91, 130, *(spills.SEEDS[at] for at in (0, 1, 5, 6, 13)),
+    *range(13), 17, 19, 20, 35, 36, 38, 48, 57, 67, 91, 130, *(spills.SEEDS[at] for at in (0, 1, 5, 6, 13)),
     BUSY_SEEDS[0], BUSY_SEEDS[40], BUSY_SEEDS[50], NOTE_SEEDS[21],
     *(growth.SEEDS[at] for at in (97, 231, 232, 234, 235, 236, 239, 244, 279, 317, 200_917)),
 )  # fmt: skip
