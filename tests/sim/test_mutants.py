@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import warnings
 
 import pytest
 
@@ -23,7 +24,10 @@ def test_every_recorded_seed_belongs_to_a_mutant() -> None:
 @pytest.mark.background
 @pytest.mark.parametrize("name", recorded_seeds())
 def test_the_simulator_finds_the_mutant(name: str) -> None:
-    assert search(name) is not None
+    finding = search(name)
+    assert finding is not None
+    if finding.seed != recorded_seeds()[name]:  # the search can take many minutes, so its result must not be lost
+        warnings.warn(f"give {name} the seed {finding.seed} in mutant_seeds.json", stacklevel=1)
 
 
 @pytest.mark.background
