@@ -23,11 +23,11 @@ from dataclasses import dataclass, fields, replace
 from http.client import HTTPException
 from typing import TextIO
 from urllib.error import HTTPError
+from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 import msgspec
 
 from nodes.constants import Constants
-from txstore.http_client import direct_opener
 from txstore.protocol.placement import MAX_REPLICAS
 from txstore.server.config import environment as secret_files
 from txstore.server.config import tls
@@ -352,7 +352,7 @@ def not_ready_reason(
     """Asks `/readyz`, and returns why the cluster cannot serve yet, or "" if it can."""
     url = f"{'https' if context else 'http'}://{with_port(address, web_port)}/readyz"
     try:
-        with direct_opener(context).open(url, timeout=timeout_s) as response:
+        with build_opener(ProxyHandler({}), HTTPSHandler(context=context)).open(url, timeout=timeout_s) as response:
             return "" if response.status == 200 else f"the web server answers {response.status}"
     except HTTPError as error:
         return _explain_readyz(error)
