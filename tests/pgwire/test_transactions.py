@@ -408,17 +408,18 @@ def test_a_deadlock_with_an_advisory_lock_has_one_victim(
         other.execute("SELECT pg_advisory_unlock_all()")
 
 
-def test_a_wait_for_an_advisory_lock_fails_if_its_transaction_was_aborted(
-    server: SqlServer, connection: Connection, table: str
+@pytest.mark.parametrize("statement", ["SELECT pg_advisory_xact_lock(267)", "SELECT 1"])
+def test_a_statement_that_needs_no_shard_fails_if_its_transaction_was_aborted(
+    server: SqlServer, connection: Connection, table: str, statement: str
 ) -> None:
-    """The lock is free, so the wait makes no report, from which it could learn of the abort."""
+    """The lock is free, so the session makes no report of a wait, from which it could learn of the abort."""
     with closing(server.connect()) as victim:
         victim.execute(f"BEGIN; UPDATE {table} SET balance = 0")
         with server.cluster.operator() as operator:
             (running,) = [each for each in operator.running().running if table in " ".join(each.statements)]
             operator.cancel(running.id)
         with pytest.raises(psycopg.OperationalError):
-            victim.execute("SELECT pg_advisory_xact_lock(267)")
+            victim.execute(statement)
         victim.execute("ROLLBACK")
         assert scalar(connection, "SELECT pg_try_advisory_xact_lock(267)")
 

@@ -1,7 +1,7 @@
 """Tests the health checks under `up`, with the folder broker and with Redis.
 
 The tests kill a node, kill or stop the worker, and change an interval. They read the results over REST and from the
-database.
+database. In `make test`, the other tests of `up` have the folder broker.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import pytest
 from monitoring.selfcheck.run import WORKLOADS
 from tests.support.health import PATH, HealthObserver, now, try_pause
 from tests.support.redis import redis_server
+from tests.support.tiers import long
 from tests.support.up import Up, assert_clean_logs, node_pid, ports, terminate
 from tests.support.waiting import eventually
 from tests.support.webhook import webhook_server
@@ -29,7 +30,7 @@ MAX_MEMORY_MB = 110  # measured for the worker: 85 at rest, and 98 with Redis af
 INVALID_REQUEST = "from txstore.celery import app; app.send_task('monitoring.selfcheck', kwargs={'seconds': 0})"
 
 
-@pytest.fixture(scope="module", params=["folder", "redis"])
+@pytest.fixture(scope="module", params=[long("folder"), "redis"])
 def observer(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[HealthObserver]:
     data_dir = DataDir(tmp_path_factory.mktemp(request.param) / "cluster")
     with contextlib.ExitStack() as stack:

@@ -9,10 +9,12 @@ from typing import Any
 from celery.signals import worker_init, worker_shutting_down
 from celery.worker import consumer, state
 
+from txstore.server.launcher import supervisor
 from txstore.server.launcher.database import wait_until_migrated
 from txstore.server.state import follower
 
-STOP_S = 4.0  # `up` kills a program five seconds after SIGTERM, and Docker after fifteen
+STOP_S = supervisor.STOP_S - 1  # the worker must end before `up` kills it; Docker waits longer
+POLL_S = 0.1
 
 logger = logging.getLogger(__name__)
 
@@ -31,11 +33,18 @@ def limit_shutdown(**_: Any) -> None:
 
 def _abandon_slow_tasks() -> None:
     """Ends the process, because Python cannot stop a thread. To a task, that is a crash, which it must survive."""
-    while True:
-        time.sleep(STOP_S)
-        if names := sorted({request.name for request in list(state.active_requests)}):
-            logger.warning("the worker stops without waiting for the end of %s", ", ".join(names))
-            os._exit(0)
+    time.sleep(STOP_S)
+    while not (names := _running_tasks()):
+        time.sleep(POLL_S)
+    logger.warning("the worker stops without waiting for the end of %s", ", ".join(names))
+    os._exit(0)
+
+
+def _running_tasks() -> list[str]:
+    try:
+        return sorted({request.name for request in state.active_requests})
+    except RuntimeError:  # Celery has no lock for this set, and a task has just begun or ended
+        return []
 
 
 class Consumer(consumer.Consumer):
