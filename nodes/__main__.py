@@ -63,8 +63,8 @@ def main() -> int:
 
 def install_postgres(download_folder: Path | None) -> int:
     """Returns the exit status. It prints nothing if PostgreSQL was there and works."""
-    from nodes.postgres import installation
-    from nodes.postgres.server import PostgresServer
+    from nodes.postgres.server import installation
+    from nodes.postgres.server.process import PostgresServer
 
     os.umask(0o022)  # other users run what root installs
     try:

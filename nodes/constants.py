@@ -6,12 +6,15 @@ retention then depends on which node leads.
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 MAX_CHUNK_BYTES = 8 << 20  # four chunks are in transit at once, each in its own frame
 MIN_ELECTION_TIMEOUT_MS = 800  # the cores' own timeout (`Timing`), which a configuration can only extend
 ORACLE_GROUP = "c1"  # its leader issues the timestamps
 SYSTEM_SHARD = "s0"  # holds the catalog and the cluster's membership
+_NAMES_OF_0_4_0 = {"spill_rows": "gather_rows"}
 
 
 class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -34,7 +37,7 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     election_timeout_ms: int = MIN_ELECTION_TIMEOUT_MS  # a leader that is silent for this long is replaced
     rebalance_after_ms: int = 5_000  # a preferred leader takes its group back after keeping up for this long
     drain_timeout_ms: int = 60_000  # a split or a move waits this long for open transactions, and then aborts them
-    spill_rows: int = 10_000  # a scan that finds more rows on one shard goes through temporary files
+    gather_rows: int = 10_000  # a scan that finds more rows on one shard goes through temporary files
     temp_bytes: int = 8 << 30  # the disk space for the temporary files of all statements on a node
     spool_idle_ms: int = 600_000  # the rest of a large result is deleted if nobody asks for it this long
     table_cache_rows: int = 10_000  # tables are cached if SELECTs keep gathering this many rows from them
@@ -57,3 +60,9 @@ class Constants(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             )
         if self.txn_age_max_ms > self.outcomes_kept_ms:
             raise ValueError("outcomes_kept_ms must not be below txn_age_max_ms")
+
+
+def read_constants(table: Any) -> Constants:
+    """Converts a TOML table of overrides. Raises `msgspec.ValidationError` for an unknown name or a wrong value."""
+    overrides = msgspec.convert(table, dict[str, Any])
+    return msgspec.convert({_NAMES_OF_0_4_0.get(name, name): value for name, value in overrides.items()}, Constants)

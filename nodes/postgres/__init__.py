@@ -1,16 +1,18 @@
 """Each node runs an embedded PostgreSQL without data of its own. It holds a copy of the schema, analyses statements,
 and evaluates those that the shards cannot (docs/architecture/8-sql.md).
 
-| file | what it does |
+A part imports only those below it in this table.
+
+| part | what it does |
 |---|---|
-| `server.py`, `setup/` | start the server, and start it again if it dies |
-| `confinement.py` | keeps the server from the node's files and from the network |
-| `connection.py` | connects a worker process to a database of its own |
-| `database.py` | creates the catalog's entries there when a statement needs them |
-| `analysis.py`, `rewriting.py` | make the plan of a text |
-| `loader.py`, `evaluation.py` | run a statement on gathered rows, and read what it changed |
-| `spilled.py`, `temp_files.py` | do the same through temporary files, for any number of rows |
-| `table_cache.py` | keeps copies of tables, and runs SELECTs on them |
-| `ddl.py` | runs a schema change, and converts or checks existing rows for it |
+| `routines/` | runs statements with functions and triggers, until they have all the rows that they need |
+| `ddl/` | tries a schema change, and converts or checks existing rows for it |
+| `execution/` | runs a statement on gathered rows, and reads what it changed |
 | `worker.py` | holds what a worker process keeps between its tasks |
+| `planning/` | makes the plan of a text |
+| `session/` | shows a statement its session, and collects its effects on it |
+| `loader.py` | moves rows into the embedded tables, and reads them back |
+| `catalog/` | creates the catalog's entries there when a statement needs them |
+| `server/` | installs the server, starts it with the SQL of `setup/`, and starts it again if it dies |
+| `client/` | connects a worker process to a database of its own |
 """

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from nodes.postgres.connection import PostgresConnection, Result, quote_literal
-from nodes.postgres.database import EmbeddedDatabase
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.client.connection import PostgresConnection, Result, quote_literal
 from nodes.sql.catalog import Catalog, closure
 from nodes.sql.gather import indexes
 from nodes.sql.gather.rows import Row, key_of

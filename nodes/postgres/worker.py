@@ -1,6 +1,6 @@
 """Gives the tasks of a worker process their database, and defines the task that plans a request.
 
-The other tasks that need the database are in evaluation.py and ddl.py.
+The other tasks that need the database are in execution/ and ddl/.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import msgspec
 from msgspec.structs import replace
 
 from nodes.core.engine import Evaluator
-from nodes.postgres.analysis import analyse
-from nodes.postgres.builds import BUILD_SQL
-from nodes.postgres.confinement import missing_features
-from nodes.postgres.connection import PostgresConnection, PostgresLost
-from nodes.postgres.database import EmbeddedDatabase
-from nodes.postgres.databases import Catalogs, suffix_of
-from nodes.postgres.temp_files import CACHE_DATABASE, space
-from nodes.postgres.templates import make_template
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.databases import Catalogs, suffix_of
+from nodes.postgres.client.builds import BUILD_SQL
+from nodes.postgres.client.connection import PostgresConnection, PostgresLost
+from nodes.postgres.client.temp_files import CACHE_DATABASE, space
+from nodes.postgres.planning.analysis import analyse
+from nodes.postgres.planning.templates import make_template
+from nodes.postgres.server.confinement import missing_features
 from nodes.sql.binding import Binder
 from nodes.sql.databases import database_def
 from nodes.sql.plan import BoundStatement, Plan, PreparedRequest

@@ -34,7 +34,7 @@ from typing import Any
 
 import msgspec
 
-from nodes.constants import Constants
+from nodes.constants import Constants, read_constants
 from nodes.core.locality import Locality
 from txstore.protocol.credentials import FILES, NODE, Credential, load_credential
 from txstore.protocol.ids import MAX_NODE, node_name
@@ -202,7 +202,7 @@ def _engine(path: str, name: Any) -> str:
 
 def _constants(path: str, raw: Any) -> Constants:
     try:
-        return msgspec.convert(raw, Constants)
+        return read_constants(raw)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{path}: [constants]: {error}") from error
 

@@ -1,6 +1,6 @@
 """Finds the numbers and strings in a statement's text, so that texts which differ only in them can share a plan.
 
-A *template* is a plan in which some literals have become parameters. nodes/postgres/templates.py decides which, from
+A *template* is a plan in which some literals have become parameters. nodes/postgres/planning/templates.py decides which, from
 the positions that PostgreSQL reports.
 
 *Invariant*: a template takes only values that PostgreSQL would accept as literals. Any other text is analysed itself,

@@ -1,6 +1,6 @@
 """Defines plans and bound statements as plain data, so that a worker process can send them to the node.
 
-PostgreSQL analyses a text once (nodes/postgres/analysis.py). A plan then says how the shards run the statement
+PostgreSQL analyses a text once (nodes/postgres/planning/analysis.py). A plan then says how the shards run the statement
 themselves (`pushdown`), or which rows PostgreSQL needs to run it (`gathered`). It has both if an index may spare the
 shards a scan.
 
@@ -275,7 +275,7 @@ class GatherPlan(msgspec.Struct, array_like=True):
     context: StatementContext = DEFAULT_CONTEXT
     has_effects: bool = False  # it calls pg_notify, set_config or a function for advisory locks
     notifies: bool = False
-    runs_code: bool = False  # its runs fill in the rest (nodes/postgres/code.py)
+    runs_code: bool = False  # its runs fill in the rest (nodes/postgres/routines/code.py)
     own_scan: Scan | None = None  # the rows that a statement with code changes, if it names their keys
     draws_per_row: list[int] = []  # from each of the `sequences`, if it inserts all rows of one function
 

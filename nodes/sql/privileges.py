@@ -52,7 +52,7 @@ ROLES_ENTRY = "txstore_system_roles"
 FIRST_UNPINNED_ID = 12_000  # PUBLIC and PostgreSQL's predefined roles have lower ids
 DENIED_WRITE = "writes"  # this detail marks the denial of a statement that also needs the right to write at all
 PUBLIC_SCHEMA = "public."
-PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/public_schema.py)
+PUBLIC_DROPPED = "DROP SCHEMA public"  # as its script (nodes/postgres/catalog/public_schema.py)
 
 _PUBLIC_DEFAULTS = {DATABASE: "CONNECT,TEMPORARY", TYPE: "USAGE", DOMAIN: "USAGE"} | dict.fromkeys(ROUTINES, "EXECUTE")
 _PUBLIC_ACL = (Grant(DATABASE_OWNER, DATABASE_OWNER, "USAGE,CREATE"), Grant(PUBLIC, DATABASE_OWNER, "USAGE"))

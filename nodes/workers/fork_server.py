@@ -18,8 +18,8 @@ import traceback
 from contextlib import suppress
 
 from nodes.constants import Constants
-from nodes.postgres.server import PostgresServer
-from nodes.postgres.temp_files import space
+from nodes.postgres.client.temp_files import space
+from nodes.postgres.server.process import PostgresServer
 from nodes.resources import set_batch_scheduling
 from nodes.workers.priority import NICENESS
 from nodes.workers.process import serve

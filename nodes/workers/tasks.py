@@ -12,13 +12,14 @@ from nodes.core.engine import Evaluator
 from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
 from nodes.pgwire.conversions import DecodeParameters, EncodeRows, ReadCopyData, SplitQuery, WriteCopyData
-from nodes.postgres import ddl, evaluation
-from nodes.postgres.code import EvaluateCode
-from nodes.postgres.exclusion import CheckExclusion
-from nodes.postgres.restoring import RestoreRows
-from nodes.postgres.spilled import EvaluateSpilled
-from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
-from nodes.postgres.temp_files import DeleteTempFiles, ReadTempFile, WriteTempFile
+from nodes.postgres.client.temp_files import DeleteTempFiles, ReadTempFile, WriteTempFile
+from nodes.postgres.ddl import changes as ddl_changes
+from nodes.postgres.execution import evaluation
+from nodes.postgres.execution.exclusion import CheckExclusion
+from nodes.postgres.execution.external import EvaluateExternal
+from nodes.postgres.execution.restoring import RestoreRows
+from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
+from nodes.postgres.routines.code import EvaluateCode
 from nodes.postgres.worker import PlanStatements, WarmUp
 from nodes.sql.feed import MergeChanges
 from nodes.sql.gather.constraints import ConstraintCheck
@@ -97,8 +98,8 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
     path: str
     work: (
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
-        | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl.PlanDdl
-        | ddl.BackfillPage | WarmUp | MergeChanges | EvaluateSpilled | WriteTempFile | ReadTempFile | DeleteTempFiles
+        | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl_changes.PlanDdl
+        | ddl_changes.BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
     )  # fmt: skip

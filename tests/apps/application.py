@@ -10,7 +10,7 @@ import tomllib
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from nodes.postgres.installation import installation
+from nodes.postgres.server.installation import installation
 from tests.support.cluster import ROOT
 
 HERE = Path(__file__).parent

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 from psycopg.conninfo import conninfo_to_dict
 
-from nodes.postgres.installation import installation
+from nodes.postgres.server.installation import installation
 from tests.support.cluster import HOST, free_ports
 from tests.support.processes import die_with_parent
 from tests.support.reference import reference

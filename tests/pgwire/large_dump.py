@@ -21,7 +21,7 @@ from pathlib import Path
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from nodes.postgres.installation import installation
+from nodes.postgres.server.installation import installation
 from tests.support.reference import reference
 from tests.support.sql_server import SqlServer, serve_sql
 

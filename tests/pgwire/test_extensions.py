@@ -9,7 +9,7 @@ import pytest
 from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
 
-from nodes.postgres.installation import installation
+from nodes.postgres.server.installation import installation
 from tests.pgwire.sessions import differences
 from tests.support.cluster import running_cluster
 from tests.support.sql_server import SqlServer

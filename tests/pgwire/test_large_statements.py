@@ -26,13 +26,13 @@ from txstore.protocol.workload import LOADING
 LIMITS = (
     "nodes.core.txn.participant.row_locks:MAX_ROW_LOCKS=220",
     "nodes.storage.sqlite.connection:RESULT_ROWS=100",
-    "nodes.postgres.evaluation:SPOOL_ROWS=150",
-    "nodes.postgres.evaluation:MAX_CHANGED_ROWS=150",
+    "nodes.postgres.execution.evaluation:SPOOL_ROWS=150",
+    "nodes.postgres.execution.evaluation:MAX_CHANGED_ROWS=150",
     "nodes.gateway.execution.gathering:MAX_GATHERED_BYTES=9000",
-    "nodes.gateway.execution.gathering:MAX_UNSPILLED_BYTES=4000",
-    "nodes.postgres.spilled:BATCH_ROWS=70",
+    "nodes.gateway.execution.gathering:MAX_IN_MEMORY_BYTES=4000",
+    "nodes.postgres.execution.external:BATCH_ROWS=70",
 )
-CONSTANTS = {"spill_rows": 80, "table_cache_rows": 300, "temp_bytes": 30 << 20}
+CONSTANTS = {"gather_rows": 80, "table_cache_rows": 300, "temp_bytes": 30 << 20}
 SCHEMA = (
     "CREATE TABLE customer (id int PRIMARY KEY, country int NOT NULL)",
     """CREATE TABLE purchase (id int PRIMARY KEY, customer int REFERENCES customer ON DELETE CASCADE ON UPDATE CASCADE,

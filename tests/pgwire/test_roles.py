@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from nodes.postgres.installation import installation
+from nodes.postgres.server.installation import installation
 from tests.support.backups import JOBS, restore_from
 from tests.support.cluster import ROOT
 from tests.support.docs import examples

@@ -19,7 +19,7 @@ from psycopg.conninfo import make_conninfo
 from sqlalchemy import orm
 
 from benchmarks.shop import pgbench
-from nodes.postgres.installation import installation
+from nodes.postgres.server.installation import installation
 from tests.support.cluster import ROOT
 from tests.support.docs import examples
 from tests.support.sql_server import SqlServer

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from nodes.core.txn.messages import PREPARE, Outcome
 from nodes.core.txn.participant.state import ShardState
-from nodes.postgres import connection, worker
+from nodes.postgres import worker
+from nodes.postgres.client import connection
 from nodes.sql import keys
 from nodes.sql.ddl import databases, planner
 from nodes.sql.schema import CATALOG_TABLE, TEXT, Change, Fragment, Lock

@@ -68,7 +68,10 @@ def test_a_copy_of_a_database_has_each_row_and_index_entry(reads: int, is_outdat
 @pytest.mark.parametrize("is_outdated", [False, True])
 @pytest.mark.parametrize("reads", [0, 2, 7])
 def test_spilled_and_cached_tables_have_each_row(reads: int, is_outdated: bool) -> None:
-    with lockstep(*TABLE, spill_rows=6, table_cache_rows=1) as cluster, patch.object(table_cache, "MIN_LARGE_READS", 1):
+    with (
+        lockstep(*TABLE, gather_rows=6, table_cache_rows=1) as cluster,
+        patch.object(table_cache, "MIN_LARGE_READS", 1),
+    ):
         client = Client(cluster, 1)
         assert run_with_split(client, JOIN, reads, is_outdated) == [[ROWS, SUM]]
         vars(client.driver.placement).pop("on_retired", None)  # it hears of splits again

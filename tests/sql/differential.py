@@ -48,12 +48,12 @@ PATHS = {
 # With these, a few rows take the paths of large statements.
 LARGE_PATHS = {
     "spilled": [
-        "spill_rows=3",
-        "nodes.postgres.evaluation:MAX_CHANGED_ROWS=3",
-        "nodes.postgres.spilled:BATCH_ROWS=2",
+        "gather_rows=3",
+        "nodes.postgres.execution.evaluation:MAX_CHANGED_ROWS=3",
+        "nodes.postgres.execution.external:BATCH_ROWS=2",
         "nodes.gateway.execution.table_cache:MIN_LARGE_READS=1000000000",
     ],
-    "cached": ["spill_rows=3", "table_cache_rows=1", "nodes.gateway.execution.table_cache:MIN_LARGE_READS=1"],
+    "cached": ["gather_rows=3", "table_cache_rows=1", "nodes.gateway.execution.table_cache:MIN_LARGE_READS=1"],
 }
 
 _CONTROL = re.compile(r"(BEGIN|COMMIT|ROLLBACK)|(SAVEPOINT|ROLLBACK TO|RELEASE)(?: SAVEPOINT)? (\S+)")

@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 
 import pytest
 
-from nodes.postgres.connection import PostgresConnection
-from nodes.postgres.temp_files import space
+from nodes.postgres.client.connection import PostgresConnection
+from nodes.postgres.client.temp_files import space
 from tests.support import embedded_postgres
 from txstore.errors import BadRequest, NotSupported, StoreError
 

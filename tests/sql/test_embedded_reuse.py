@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from nodes.postgres.altering import alter_table_sql
-from nodes.postgres.connection import PostgresConnection
-from nodes.postgres.temp_files import space
+from nodes.postgres.catalog.altering import alter_table_sql
+from nodes.postgres.client.connection import PostgresConnection
+from nodes.postgres.client.temp_files import space
 from tests.support import embedded_postgres
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from nodes.postgres.evaluation import EvaluateGathered
+from nodes.postgres.execution.evaluation import EvaluateGathered
 from nodes.postgres.worker import with_database
 from nodes.sql.gather.reads import ReadContext
 from tests.sql.differential import difference, gathered
@@ -174,7 +174,7 @@ def test_a_worker_checks_the_changes_that_the_embedded_database_has_made(monkeyp
     schema = Schema("CREATE TABLE t (id INT PRIMARY KEY)", f"GRANT {privilege} ON t TO txstore_reader")
     statement = schema.bind("WITH unused AS (SELECT) DELETE FROM t").gathered
     statement.plan.context = StatementContext(role_id=READER)
-    monkeypatch.setattr("nodes.postgres.context.set_role_sql", lambda database: "")  # as after an escape
+    monkeypatch.setattr("nodes.postgres.session.context.set_role_sql", lambda database: "")  # as after an escape
     found = EvaluateGathered(ReadContext(0, schema.shards), statement, (), [[b"[[1]]"]], [], b"").run(schema.engine)
     assert (found.error and found.error.sqlstate, bool(found.steps)) == (sqlstate, not sqlstate)
 

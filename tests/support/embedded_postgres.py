@@ -13,9 +13,9 @@ from functools import cache
 from pathlib import Path
 
 import nodes
-from nodes.postgres.analysis import analyse
-from nodes.postgres.ddl import PlanDdl
-from nodes.postgres.temp_files import space
+from nodes.postgres.client.temp_files import space
+from nodes.postgres.ddl.changes import PlanDdl
+from nodes.postgres.planning.analysis import analyse
 from nodes.postgres.worker import with_database
 from nodes.sql.binding import Binder
 from nodes.sql.ddl.planner import DdlPlan, DdlRequest
@@ -27,7 +27,7 @@ from nodes.storage.sqlite.engine import SqliteEngine
 from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, Params
 
 _SUPERVISOR = """
-from nodes.postgres.server import PostgresServer
+from nodes.postgres.server.process import PostgresServer
 server = PostgresServer()
 print(server.socket_dir, flush=True)
 server.supervise(0)

@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from nodes.postgres.installation import installation
+from nodes.postgres.server.installation import installation
 from tests.support.cluster import free_ports
 from tests.support.waiting import TIMEOUT_S
 

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from nodes import conda
-from nodes.postgres.installation import BUILD, installation
+from nodes.postgres.server.installation import BUILD, installation
 
 FOLDER = Path(sys.prefix).resolve() / "programs"
 COMMON_BIN = FOLDER / "common" / "bin"

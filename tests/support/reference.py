@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from nodes.postgres.server import PostgresServer
+from nodes.postgres.server.process import PostgresServer
 
 SETTINGS = ("listen_addresses=", "fsync=off", "jit=off", "TimeZone=UTC", "log_min_messages=log", "log_checkpoints=off")
 

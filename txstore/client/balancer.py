@@ -3,7 +3,7 @@
 Statements go to a *local* node, so that the failure of another host leaves no call unanswered. Without one, they go to
 the gateway that replies recommend. If that withdraws its recommendation, the client ignores others for SPREAD_S.
 Otherwise each client and each session has a *home* gateway, which knows its plans and its latest schema changes. A
-session stays there. Other calls spill over to the nodes with the fewest running calls, BATCH_CALLS at a time.
+session stays there. Other calls overflow to the nodes with the fewest running calls, BATCH_CALLS at a time.
 Calls that run no statements go round robin.
 
 A node that failed or fell silent is *suspect*, and comes last until it answers again. Every SUSPECT_S, one call may try

@@ -16,7 +16,7 @@ from nodes.gateway.execution.sequences import SequenceRanges, SequenceSource
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import ShardReads
 from nodes.gateway.execution.statements import try_inline
-from nodes.postgres.evaluation import GatherResult
+from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.bound.evaluation import NeedsPostgres, PlanRun
 from nodes.sql.bound.searches import SelectRun, search_operators
 from nodes.sql.bound.writes import ChangeRun, InsertRun, UpdateRun

@@ -23,13 +23,13 @@ from nodes.gateway.base.errors import StalePlan
 from nodes.gateway.base.restarts import Reason, Restart
 from nodes.gateway.execution.access import NO_OP, LockingAccess
 from nodes.gateway.execution.effects import extended
-from nodes.gateway.execution.gathering import MAX_UNSPILLED_BYTES, GatherExecutor, SpillingExecutor
+from nodes.gateway.execution.gathering import MAX_IN_MEMORY_BYTES, ExternalExecutor, GatherExecutor
 from nodes.gateway.execution.shard_reads import Fetched
-from nodes.postgres.code import CodeResult, Discovery, EvaluateCode, Footprint
-from nodes.postgres.evaluation import EvaluateGathered, GatherResult
-from nodes.postgres.locking import ACCESS_SHARE, TableLockRequest
-from nodes.postgres.replay import Replayed
-from nodes.postgres.spilled import EvaluateSpilled
+from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.external import EvaluateExternal
+from nodes.postgres.routines.code import CodeResult, Discovery, EvaluateCode, Footprint
+from nodes.postgres.routines.locking import ACCESS_SHARE, TableLockRequest
+from nodes.postgres.routines.replay import Replayed
 from nodes.sql.gather.planner import without_ddl
 from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.steps import NewRows
@@ -49,7 +49,7 @@ MAX_ANTICIPATED_BYTES = 256 << 10
 SPARE_ROWS = 32  # SKIP LOCKED peeks at this many more than its LIMIT
 
 
-class CodeExecutor(SpillingExecutor):
+class CodeExecutor(ExternalExecutor):
     """Runs the statement of `parent`, or fires the `events` of deferred triggers in its place."""
 
     def __init__(self, parent: GatherExecutor, events: list[TriggerEvent]) -> None:
@@ -60,7 +60,7 @@ class CodeExecutor(SpillingExecutor):
             self._bound.kind == BLOCK, modes, events, FIRST_TIMEOUT_MS, not self._bound.reads_only
         )
         self._rows: list[dict[bytes, None]] = [{} for _ in self._plan.tables]
-        self._is_spilled = self._has_new_rows = False
+        self._is_external = self._has_new_rows = False
         self._narrow_runs = 0
         if self._plan.context.role_id != ADMIN:  # EXPLAIN must not count the rows that only a function's owner may read
             self._reads.log = None
@@ -100,7 +100,7 @@ class CodeExecutor(SpillingExecutor):
             raise
         finally:
             self._limit_lock_waits(0)
-            if self._is_spilled:
+            if self._is_external:
                 self._gateway.spool.delete(self._directory)
 
     async def _anticipate(self, footprint: Footprint) -> None:
@@ -161,7 +161,7 @@ class CodeExecutor(SpillingExecutor):
         work = replace(work, gathered=gathered, rows=rows, seq_states=ranges.starts)
         work.marked_tables = list(self._row_marks)
         self._discovery.drawn = set(ranges.blocks())
-        task = EvaluateCode(EvaluateSpilled(work, self._files, self._directory), self._is_spilled, self._discovery)
+        task = EvaluateCode(EvaluateExternal(work, self._files, self._directory), self._is_external, self._discovery)
         run: CodeResult = await self._reads.compute(task)
         if run.found.is_stale:
             raise StalePlan(0)
@@ -196,8 +196,8 @@ class CodeExecutor(SpillingExecutor):
             discovery.table_locks = {key: True for key, is_granted in discovery.table_locks.items() if is_granted}
             self._forget_lock_errors()
             return True
-        if found.error is not None and is_overflow(found.error) and not self._is_spilled:
-            self._is_spilled = True
+        if found.error is not None and is_overflow(found.error) and not self._is_external:
+            self._is_external = True
             return True
         notifies = any(each.kind == NOTIFY for each in found.effects)
         self._require_writing(run.writes or (notifies and not self._gathered.session))
@@ -325,7 +325,7 @@ class CodeExecutor(SpillingExecutor):
         await self._add_rows(run.found.dependent_reads)
         for id in run.found.needed_tables:
             self._require_range_locks()
-            await self._spill_whole(self._position(id))
+            await self._write_whole_to_files(self._position(id))
         self._narrow_runs += int(self._has_new_rows)
         self._discovery.reads_whole_tables = self._narrow_runs > MAX_NARROW_RUNS
         if self._has_new_rows or not run.is_complete:
@@ -377,7 +377,7 @@ class CodeExecutor(SpillingExecutor):
         if found is None and len(plans) > 1:
             return [(await self._add_rows([each]))[0] for each in plans]
         if found is None:
-            await self._spill_whole(tables[0])
+            await self._write_whole_to_files(tables[0])
             self._require_locks_of(plans)
             return [None]
         by_plan = dict(zip(wanted, found, strict=True))
@@ -403,22 +403,22 @@ class CodeExecutor(SpillingExecutor):
     async def _keep(self, table: int, packed: list[bytes]) -> None:
         rows = self._rows[table]
         packed = [each for each in dict.fromkeys(packed) if each not in rows]
-        if sum(map(len, packed)) + sum([sum(map(len, each)) for each in self._rows]) > MAX_UNSPILLED_BYTES:
-            await self._spill_whole(table)
+        if sum(map(len, packed)) + sum([sum(map(len, each)) for each in self._rows]) > MAX_IN_MEMORY_BYTES:
+            await self._write_whole_to_files(table)
         elif packed and (
             not rows or await self._reads.compute(NewRows(self._plan.tables[table].table, [*rows], packed))
         ):
             rows.update(dict.fromkeys(packed))
             self._has_new_rows = True
 
-    async def _spill_whole(self, table: int) -> None:
+    async def _write_whole_to_files(self, table: int) -> None:
         if table in self._row_marks:
             self._require_range_locks()
         if table not in self._complete:
-            self._is_spilled = self._has_new_rows = True
+            self._is_external = self._has_new_rows = True
             self._rows[table].clear()
             self._discovery.peeked.pop(table, None)
-            await self._spill_table(table)
+            await self._write_table_to_files(table)
 
     def _position(self, id: int) -> int:
         return [each.table.id for each in self._plan.tables].index(id)

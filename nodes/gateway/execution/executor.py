@@ -38,7 +38,7 @@ from nodes.gateway.execution.isolation import Search, SnapshotSearch
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import OUT_OF_MEMORY, IndexUnusable, ShardReads
 from nodes.gateway.execution.statements import Rows, parts_of
-from nodes.postgres.replay import Replayed
+from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import SelectWrites, missing_lock
 from nodes.sql.plan import CALL, CLOCKS, RESTORE, BoundStatement, GatherPlan, GatherStatement, MergePlan
 from nodes.workers.tasks import results_too_large

@@ -9,7 +9,7 @@ Every read belongs to the transaction. So the statement is serializable without 
 The event loop evaluates common statements itself (bound_plans.py), and leaves them to PostgreSQL if that fails.
 
 A statement is tried in memory first. If it overflows, it starts over on the node's cached tables (table_cache.py), or
-else through temporary files (`SpillingExecutor`).
+else through temporary files (`ExternalExecutor`).
 
 SKIP LOCKED is the exception. Its scans only peek at the rows that are free, and PostgreSQL chooses among them. Those
 that it has locked are then locked on their shards, before any write. If one is taken or changed, all begins again.
@@ -45,10 +45,10 @@ from nodes.gateway.execution.shard_reads import (
     TableScan,
     too_many_rows,
 )
-from nodes.postgres.evaluation import EvaluateGathered, GatherResult
-from nodes.postgres.restoring import RestoreRows
-from nodes.postgres.spilled import ChosenRows, EvaluateSpilled
-from nodes.postgres.temp_files import ReadTempFile, WriteTempFile, directory_of
+from nodes.postgres.client.temp_files import ReadTempFile, WriteTempFile, directory_of
+from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.external import ChosenRows, EvaluateExternal
+from nodes.postgres.execution.restoring import RestoreRows
 from nodes.sql.gather.constraints import ConstraintCheck
 from nodes.sql.gather.indexes import detail_of
 from nodes.sql.gather.pages import NextRows, PageCursor, SpoolCursor, read_cursor
@@ -65,7 +65,7 @@ from txstore.protocol.requests import END_OF_SHARD, MAX_PAGE_ROWS, RandomSeed, R
 
 MAX_GATHERED_BYTES = MAX_MESSAGE_BYTES  # of the rows that PostgreSQL gets at once
 PAGE_ROWS = 500  # on each shard
-MAX_UNSPILLED_BYTES = 8 << 20  # a spilling statement keeps small tables in memory
+MAX_IN_MEMORY_BYTES = 8 << 20  # an external evaluation keeps small tables in memory
 PAGES_SAVEPOINT = "pages".ljust(64)  # no client can use so long a name
 OUT_OF_SPACE = ("53100", "53400")
 
@@ -97,7 +97,7 @@ class GatherExecutor:
             catalog_ts,
         )
         self._plan = gathered.plan
-        max_rows = gateway.host.constants.spill_rows if gathered.page is None else 0
+        max_rows = gateway.host.constants.gather_rows if gathered.page is None else 0
         self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
         self._ranges: SequenceRanges | None = None
         self._spools: list[str] = []  # the directories that may hold results
@@ -159,7 +159,7 @@ class GatherExecutor:
                 found = await self._on_cached_tables()
             if found is None:
                 self._checks.clear()
-                found = await self._spilled()
+                found = await self._evaluate_externally()
             return found
         finally:
             if is_large and may_use_cache:
@@ -184,10 +184,10 @@ class GatherExecutor:
             raise IndexUnusable
         return None
 
-    async def _spilled(self) -> GatherResult:
+    async def _evaluate_externally(self) -> GatherResult:
         while True:
             with suppress(_RetrySkipLocked):
-                return await SpillingExecutor(self).run_spilled({})
+                return await ExternalExecutor(self).run_external({})
 
     def _may_use_cache(self) -> bool:
         plan = self._plan
@@ -508,7 +508,7 @@ class GatherExecutor:
         return [list(table_rows) for table_rows in rows]
 
 
-class SpillingExecutor(GatherExecutor):
+class ExternalExecutor(GatherExecutor):
     """Runs the statement of `parent` again, with its large tables in temporary files and only the columns that it uses.
 
     Files must not repeat a row. So they hold the rows of a table's only scan, or else the whole table."""
@@ -523,7 +523,7 @@ class SpillingExecutor(GatherExecutor):
         self._files: list[list[str]] = [[] for _ in self._plan.tables]
         self._complete: set[int] = set()  # the tables whose files have all their rows
 
-    async def run_spilled(self, scans: dict[int, Fetched], empty_result: bytes = b"") -> GatherResult:
+    async def run_external(self, scans: dict[int, Fetched], empty_result: bytes = b"") -> GatherResult:
         """A page brings the rows of one of its `scans`, and an `empty_result` with the cursor that follows it."""
         if self._row_marks:
             self._require_range_locks()
@@ -558,23 +558,23 @@ class SpillingExecutor(GatherExecutor):
                 continue
             scan = self._scan(msgspec.structs.replace(self._locate(at, found), order=[]))
             page = await scan.next_page()
-            if scan.is_done and page.size + sum([each.size for each in found.values()]) <= MAX_UNSPILLED_BYTES:
+            if scan.is_done and page.size + sum([each.size for each in found.values()]) <= MAX_IN_MEMORY_BYTES:
                 found[at] = page
             elif [plan.scans[each].table for each in order].count(table) == 1:
-                await self._spill(table, scan, page)
+                await self._write_to_files(table, scan, page)
             else:
-                await self._spill_table(table)
+                await self._write_table_to_files(table)
 
     async def _first_row(self, at: int) -> Fetched | None:
         """Returns None if the row is too wide to stay in memory."""
         first = await self._read_scan(at)
-        return first if first.size <= MAX_UNSPILLED_BYTES // len(self._plan.scans) else None
+        return first if first.size <= MAX_IN_MEMORY_BYTES // len(self._plan.scans) else None
 
     def _scan(self, read: PlanRead) -> TableScan:
         read.projection = self._plan.projections.get(read.scan.table, ())
         return TableScan(self._reads, read, self._context.max_rows)
 
-    async def _spill_table(self, table: int) -> None:
+    async def _write_table_to_files(self, table: int) -> None:
         plan, scans = self._plan, [each for each in self._plan.scans if each.table == table]
         writes = table in plan.written or any(each.writes for each in scans)
         wait = NOWAIT if any(each.wait == NOWAIT for each in scans) else WAIT
@@ -585,10 +585,10 @@ class SpillingExecutor(GatherExecutor):
             context = ReadContext(self._context.statement, self._context.shards, at_snapshot=True)
         scan = self._scan(PlanRead(context, plan.tables[table], Scan(table), [], []))
         page = await scan.next_page()
-        await self._spill(table, scan, page)
+        await self._write_to_files(table, scan, page)
         self._complete.add(table)
 
-    async def _spill(self, table: int, scan: TableScan, page: Fetched) -> None:
+    async def _write_to_files(self, table: int, scan: TableScan, page: Fetched) -> None:
         files = self._files[table]
         files.clear()
         while True:
@@ -602,7 +602,7 @@ class SpillingExecutor(GatherExecutor):
     async def _compute(self, work: EvaluateGathered, rows: list[dict[bytes, None]]) -> GatherResult:
         for table in self._complete:
             rows[table].clear()
-        task = EvaluateSpilled(msgspec.structs.replace(work, rows=self._bounded(rows)), self._files, self._directory)
+        task = EvaluateExternal(msgspec.structs.replace(work, rows=self._bounded(rows)), self._files, self._directory)
         found: GatherResult = await self._reads.compute(task)
         return found
 
@@ -631,7 +631,7 @@ class SpillingExecutor(GatherExecutor):
             elif is_needed or not await self._add_if_few(plans, table, rows):
                 self._require_range_locks()
                 rows[table].clear()
-                await self._spill_table(table)
+                await self._write_table_to_files(table)
                 has_more = True
             has_more = has_more or len(rows[table]) > count
         return has_more
@@ -644,7 +644,7 @@ class SpillingExecutor(GatherExecutor):
             if not is_overflow(error.info):
                 raise
             return False
-        return sum([len(packed) for each in rows for packed in each]) <= MAX_UNSPILLED_BYTES
+        return sum([len(packed) for each in rows for packed in each]) <= MAX_IN_MEMORY_BYTES
 
 
 class PageExecutor(GatherExecutor):
@@ -655,14 +655,16 @@ class PageExecutor(GatherExecutor):
     many others, the page goes through temporary files."""
 
     async def _run_unpaged(self) -> GatherResult:
-        return await self._fitting_page(spills=False)
+        return await self._fitting_page(is_external=False)
 
-    async def _spilled(self) -> GatherResult:
+    async def _evaluate_externally(self) -> GatherResult:
         if self._last or self._shards:
-            return await self._fitting_page(spills=True)
-        return await SpillingExecutor(self).run_spilled({})  # the whole result, or each page might spill a table
+            return await self._fitting_page(is_external=True)
+        return await ExternalExecutor(self).run_external(
+            {}
+        )  # the whole result, or each page might write a table to files
 
-    async def _fitting_page(self, spills: bool) -> GatherResult:
+    async def _fitting_page(self, is_external: bool) -> GatherResult:
         page, stream = self._gathered.page, self._plan.stream
         assert page is not None, "the statement asks for a page"
         assert stream is not None, "its result can be split"
@@ -678,15 +680,15 @@ class PageExecutor(GatherExecutor):
             self._gathered = msgspec.structs.replace(self._gathered, values=self._gathered.values[:-CLOCKS] + clocks)
         while True:
             try:
-                return await self._page(spills)
+                return await self._page(is_external)
             except TooLarge:
                 if self._is_smallest:
                     raise
                 self._rows, self._may_use_index = max(1, self._rows // LIMIT_GROWTH), False
 
-    async def _page(self, spills: bool) -> GatherResult:
+    async def _page(self, is_external: bool) -> GatherResult:
         stream = self._stream
-        scans = {stream.scan: await self._read_scan(stream.scan)} if spills else await self._gather(-1, 0)
+        scans = {stream.scan: await self._read_scan(stream.scan)} if is_external else await self._gather(-1, 0)
         work = NextRows(self._table, scans[stream.scan].packed, stream.order, self._last, self._rows_per_shard)
         packed, last = await self._reads.compute(work)
         scans[stream.scan] = Fetched([RowBatch("", 1, packed, None)])
@@ -697,8 +699,8 @@ class PageExecutor(GatherExecutor):
         end = END_OF_SHARD if self._shards else b""
         following = seal(self._gateway.host.signing_secret, msgspec.msgpack.encode(cursor)) if last else end
         empty = Result(list(self._bound.columns), next=following)
-        if spills:
-            return await SpillingExecutor(self).run_spilled(scans, msgspec.msgpack.encode(empty))
+        if is_external:
+            return await ExternalExecutor(self).run_external(scans, msgspec.msgpack.encode(empty))
         return await self._evaluate(scans, is_last=True, prior_result=msgspec.msgpack.encode(empty))
 
     @property
@@ -725,7 +727,7 @@ class PageExecutor(GatherExecutor):
 
 
 class RestoreExecutor(GatherExecutor):
-    """Writes the rows of a backup, which need no other rows (nodes/postgres/restoring.py)."""
+    """Writes the rows of a backup, which need no other rows (nodes/postgres/execution/restoring.py)."""
 
     async def _run_at_any_size(self) -> GatherResult:
         task = RestoreRows(self._context, self._gathered, self._gateway.statements.seed())

@@ -230,7 +230,7 @@ class ReadRun:
         access.mode = MULTI_ROUND
         reads = ShardReads(gateway.statements, access, self._user, deadline)
         reads.rely_on_plan(self.bound)
-        context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.spill_rows)
+        context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.gather_rows)
         try:
             selected = await select_rows(reads, context, gathered)
             if selected is not None and reads.row_count < gateway.host.constants.table_cache_rows:

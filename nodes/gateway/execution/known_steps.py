@@ -65,7 +65,7 @@ class StepRun:
         gateway = self._gateway
         reads = ShardReads(gateway.statements, access, self._user, deadline)
         reads.rely_on_plan(self.bound)
-        context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.spill_rows)
+        context = ReadContext(0, gateway.host.shards, max_rows=gateway.host.constants.gather_rows)
         sequences = [sequence.id for sequence, _ in gathered.plan.sequences]
         with gateway.sequences.inherit_priority(sequences, access) if sequences else nullcontext():
             run = await finished_run(gateway, reads, context, self.bound, gathered)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.transactional_ddl import TransactionalDdl
-from nodes.postgres.replay import Replayed
+from nodes.postgres.routines.replay import Replayed
 from nodes.sql.interruptions import MISSING_LOCK
 from nodes.sql.prepare import refuse_locks_on_system_tables
 from txstore.errors import BadRequest, ConstraintViolation, NotSupported

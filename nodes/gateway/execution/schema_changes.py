@@ -23,8 +23,8 @@ from nodes.gateway.execution.sequences import SequenceSource, stored_state
 from nodes.gateway.execution.services import Services
 from nodes.gateway.execution.shard_reads import Fetched, ShardReads, TablePages
 from nodes.gateway.execution.template_copy import TemplateCopier
-from nodes.postgres.ddl import BackfillPage, PlanDdl
-from nodes.postgres.evaluation import GatherResult
+from nodes.postgres.ddl.changes import BackfillPage, PlanDdl
+from nodes.postgres.execution.evaluation import GatherResult
 from nodes.sql.ddl.passes import TablePass
 from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, has_expired
 from nodes.sql.gather import reads

@@ -16,7 +16,7 @@ from nodes.gateway.execution.sequences import SequenceAllocator
 from nodes.gateway.execution.spool import Spool
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.gateway.execution.table_cache import TableCache
-from nodes.postgres.code import Footprint
+from nodes.postgres.routines.code import Footprint
 from txstore.protocol.requests import Request
 
 

@@ -17,7 +17,7 @@ from nodes.gateway.base.tasks import Future, Task
 from nodes.gateway.dispatch.rpc import RpcClient
 from nodes.gateway.execution.statements import StatementProcessor
 from nodes.messages import SpoolRequest, SpoolResponse
-from nodes.postgres.temp_files import DeleteTempFiles, ReadTempFile
+from nodes.postgres.client.temp_files import DeleteTempFiles, ReadTempFile
 from nodes.sql.gather.pages import SpoolCursor, read_spool_cursor, spool_lost
 from txstore.errors import StoreError
 from txstore.protocol.requests import PageRequest

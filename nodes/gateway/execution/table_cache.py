@@ -22,8 +22,8 @@ from nodes.gateway.dispatch.reads import ReadRouter
 from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.shard_reads import ShardReads, TableScan
 from nodes.gateway.execution.statements import Rows, StatementProcessor
-from nodes.postgres.evaluation import EvaluateGathered, GatherResult
-from nodes.postgres.table_cache import CleanCache, FillCopy, ReadCache
+from nodes.postgres.execution.evaluation import EvaluateGathered, GatherResult
+from nodes.postgres.execution.table_cache import CleanCache, FillCopy, ReadCache
 from nodes.sql.feed import PAGE_BYTES
 from nodes.sql.gather.reads import ReadContext
 from nodes.sql.gather.steps import PlanRead
@@ -187,7 +187,7 @@ class TableCache:
         host, snapshot = self._host, SnapshotAccess(self._router, copy.user)
         reads = ShardReads(self._statements, snapshot, copy.user, 0)
         everything = PlanRead(ReadContext(0, host.shards), IndexedTable(copy.table), Scan(0), [], [])
-        scan, number = TableScan(reads, everything, host.constants.spill_rows), 0
+        scan, number = TableScan(reads, everything, host.constants.gather_rows), 0
         self._may_hold_rows = True
         try:
             while not scan.is_done:

@@ -1,4 +1,4 @@
--- Prepares the database from which each worker's database is copied (server.py).
+-- Prepares the database from which each worker's database is copied (server/process.py).
 -- Our own objects are in pg_catalog, so that tools do not show them. Those that change something are procedures:
 -- a user's statement can call any function, but no procedure of ours (sandbox.py).
 

@@ -221,5 +221,5 @@ DECLARE tables regclass[] := ARRAY(SELECT DISTINCT tgrelid FROM pg_trigger WHERE
     CALL txstore_resume_constraints();
 END $$;
 
--- It would show the names of our cursors (spilled.py).
+-- It would show the names of our cursors (external.py).
 REVOKE EXECUTE ON FUNCTION txstore_real_pg_cursor FROM PUBLIC;

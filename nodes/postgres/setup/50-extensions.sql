@@ -5,7 +5,7 @@ CREATE FUNCTION pg_catalog.txstore_extensions() RETURNS name[] IMMUTABLE LANGUAG
     RETURN '{bloom, btree_gin, btree_gist, citext, fuzzystrmatch, hstore, ltree, pg_trgm, pgcrypto, plpgsql, unaccent,
         uuid-ossp}'::name[];
 
--- Django offers bloom, which PostgreSQL reserves for superusers. server.py puts this trusted copy first on the path.
+-- Django offers bloom, which PostgreSQL reserves for superusers. server/process.py puts this trusted copy first on the path.
 DO $$ DECLARE source text := (SELECT setting || '/extension' FROM pg_config WHERE name = 'SHAREDIR'); BEGIN
     IF 'bloom' IN (SELECT name FROM txstore_real_pg_available_extensions()) THEN
         EXECUTE format('COPY (SELECT WHERE false) TO PROGRAM %L', format('mkdir extension && cp %1$L/bloom--* extension'

@@ -53,7 +53,7 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
     @property
     def is_exclusion(self) -> bool:
-        """Only PostgreSQL can compare the rows that such a check has found (nodes/postgres/exclusion.py)."""
+        """Only PostgreSQL can compare the rows that such a check has found (nodes/postgres/execution/exclusion.py)."""
         return isinstance(self.constraint.detail, IndexDef) and self.constraint.detail.is_exclusion
 
     @property

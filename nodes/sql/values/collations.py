@@ -48,7 +48,7 @@ class Collation(msgspec.Struct, frozen=True, omit_defaults=True):
 C = Collation()
 
 fold_in_postgres: Callable[[Collation, str], str]
-"""nodes/postgres/database.py sets it, because this package does no I/O."""
+"""nodes/postgres/catalog/database.py sets it, because this package does no I/O."""
 
 
 def folding_of(collation: Collation) -> str:

@@ -43,7 +43,9 @@ def test_nodes_run_compiled_code_unless_that_is_turned_off(build_dir: Path) -> N
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("changed", ["core/raft/log.py", "postgres/setup/99-last.sql", "postgres/pins/linux-64.sha256"])
+@pytest.mark.parametrize(
+    "changed", ["core/raft/log.py", "postgres/setup/99-last.sql", "postgres/server/pins/linux-64.sha256"]
+)
 def test_compiled_code_is_ignored_when_the_sources_change(build_dir: Path, tmp_path: Path, changed: str) -> None:
     shutil.copytree(ROOT / "nodes", tmp_path / "nodes", ignore=shutil.ignore_patterns("__pycache__"))
     (tmp_path / "manage.py").touch()

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from nodes import conda
-from nodes.postgres.installation import BUILD, PostgresStartError, installation
+from nodes.postgres.server.installation import BUILD, PostgresStartError, installation
 from tests.support.cluster import ROOT
 from tests.support.waiting import TIMEOUT_S, eventually
 

@@ -13,7 +13,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from nodes.postgres.connection import SUPERUSER
+from nodes.postgres.client.connection import SUPERUSER
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.node_processes import directory_of
 from tests.support.waiting import eventually
@@ -24,8 +24,8 @@ needs_landlock = pytest.mark.system
 INTRUDER = """
 import ctypes, os, socket, sys
 from pathlib import Path
-from nodes.postgres.confinement import confine
-from nodes.postgres.installation import installation
+from nodes.postgres.server.confinement import confine
+from nodes.postgres.server.installation import installation
 
 os.chdir(sys.argv[1])
 os.mkdir("own")

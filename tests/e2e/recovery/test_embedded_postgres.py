@@ -18,8 +18,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from nodes.postgres.connection import MAX_BACKEND_BYTES, PostgresConnection
-from nodes.postgres.server import PostgresServer
+from nodes.postgres.client.connection import MAX_BACKEND_BYTES, PostgresConnection
+from nodes.postgres.server.process import PostgresServer
 from nodes.workers.priority import KEEP_PRIORITY, MAX_NICENESS
 from tests.support.cluster import ROOT, LocalCluster, running_cluster
 from tests.support.logs import log_errors
@@ -235,7 +235,7 @@ def test_a_node_without_it_says_what_to_install(local_cluster: LocalCluster, tmp
 
 def test_an_error_of_the_supervisor_stops_the_server_and_does_not_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     server, (shutdown, other_end) = PostgresServer(), os.pipe()
-    monkeypatch.delattr("nodes.postgres.server.pidfd_open")
+    monkeypatch.delattr("nodes.postgres.server.process.pidfd_open")
     with open(shutdown), open(other_end, "w"), pytest.raises(NameError):
         server.supervise(shutdown)
 

@@ -8,8 +8,8 @@ from nodes.gateway.execution.access import SnapshotAccess
 from nodes.gateway.execution.executor import Executor
 from nodes.gateway.execution.gathering import GatherExecutor
 from nodes.gateway.execution.sequences import SequenceAllocator
-from nodes.postgres.ddl import BackfillPage, PlanDdl
-from nodes.postgres.evaluation import EvaluateGathered
+from nodes.postgres.ddl.changes import BackfillPage, PlanDdl
+from nodes.postgres.execution.evaluation import EvaluateGathered
 from tests.sim.coverage import _after, _before, _if
 
 _before(SnapshotAccess, "run")(lambda self, parts, deadline: _if(self.ts, "gathered at a snapshot in several rounds"))

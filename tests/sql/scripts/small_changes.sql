@@ -1,4 +1,4 @@
--- These changes leave the table loaded (nodes/postgres/altering.py).
+-- These changes leave the table loaded (nodes/postgres/catalog/altering.py).
 CREATE TABLE small (id INT PRIMARY KEY, a TEXT DEFAULT 'x), (' NOT NULL, parent INT REFERENCES small ON DELETE CASCADE)
 CREATE INDEX small_a ON small (a)
 INSERT INTO small (id, parent) VALUES (1, NULL), (2, 1), (3, NULL)
@@ -21,7 +21,7 @@ ALTER TABLE small ADD c INT
 SELECT small::text FROM small ORDER BY id
 ROLLBACK
 SELECT small::text FROM small ORDER BY id
--- No cached description may hide these changes (nodes/postgres/descriptions.py).
+-- No cached description may hide these changes (nodes/postgres/ddl/descriptions.py).
 CREATE TYPE size AS ENUM ('s', 'm')
 CREATE SEQUENCE small_numbers
 ALTER TABLE small ADD s size DEFAULT 's', ADD n BIGINT, ADD CONSTRAINT once UNIQUE (a)

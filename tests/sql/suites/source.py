@@ -6,7 +6,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from nodes.postgres.installation import VERSION
+from nodes.postgres.server.installation import VERSION
 from tests.support.cluster import ROOT
 
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"

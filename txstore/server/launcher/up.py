@@ -27,7 +27,7 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 import msgspec
 
-from nodes.constants import Constants
+from nodes.constants import read_constants
 from txstore.protocol.placement import MAX_REPLICAS
 from txstore.server.config import environment as secret_files
 from txstore.server.config import tls
@@ -220,7 +220,7 @@ def _check_constants(data_dir: DataDir) -> None:
     """The nodes would refuse a wrong one at each of their starts, and say so only in their logs."""
     try:
         if data_dir.constants_file.exists():
-            msgspec.convert(tomllib.loads(data_dir.constants_file.read_text()), Constants)
+            read_constants(tomllib.loads(data_dir.constants_file.read_text()))
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         raise DataDirError(f"{data_dir.constants_file}: {error}. Nothing was started: correct this file.") from error
 

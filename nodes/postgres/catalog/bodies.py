@@ -1,0 +1,176 @@
+"""Adapts the bodies of functions and DO blocks to the embedded PostgreSQL, as rewriting.py does with statements.
+
+No safety depends on this. What it misses, such as dynamic SQL, is refused when it runs (sandbox.py).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import pairwise
+
+from nodes.postgres.catalog.rewriting import code_with_calls, mentions_relative_time
+from nodes.postgres.client.connection import quote_literal
+from nodes.sql import text
+from txstore.errors import NotSupported
+from txstore.protocol.lexer import Token, name, tokenize
+
+SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
+_REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
+_EDGE, _QUOTE = "/*txstore*/", "$txstore$"  # pg_get_functiondef leaves out what is between any two of these
+_RECORD, _MARK = "pg_catalog.txstore_record", "IF pg_catalog.txstore_mark() THEN END IF"
+_WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
+_TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
+_RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
+_DECLARES_TIME = re.compile(
+    rf"(?:declare|;) (?!begin |else |loop )\S+ (?:constant )?{_TIME} (?:not null )?(?:: =|=|default)$"
+)
+# These begin a part of a control structure, which ends with the other word.
+_HEADS = (
+    dict.fromkeys(("if", "elsif", "elseif", "when", "case"), "then")
+    | dict.fromkeys(("for", "foreach", "while"), "loop")
+    | {"declare": "begin", "<": ">", "#": "begin"}
+)
+
+
+@lru_cache(maxsize=500)
+def adapted_function(script: str) -> str:
+    """Takes a definition that PostgreSQL has printed."""
+    if not (body := _body_of(script)):
+        return script
+    tag = body[: body.index("$", 1) + 1]
+    head = script[: _body_span(script)[0]]
+    if "\n LANGUAGE sql\n" in head and "\n LANGUAGE plpgsql\n" not in head:
+        return _with_body(script, tag + code_with_calls(body[len(tag) : -len(tag)]) + tag)
+    may_record = "\n LANGUAGE plpgsql\n" in head and "\n RETURNS trigger\n" not in head
+    returns = _RETURNS_TIME.search(head)
+    adapted = _adapted(body[len(tag) : -len(tag)], may_record, returns[1] if returns else "")
+    return script if tag in adapted else _with_body(script, tag + adapted + tag)
+
+
+def is_recorded(script: str) -> bool:
+    """Returns whether a routine may change the schema, and so records its statements (replay.py)."""
+    return _MARK in adapted_function(script)
+
+
+def written_body(script: str) -> str:
+    """Returns the body of a stored definition without its quotes, or "" if `adapted_function` leaves it alone."""
+    if adapted_function(script) == script:
+        return ""
+    return _body_of(script).split("$", 2)[-1].rsplit("$", 2)[0]
+
+
+def refuse_markers(script: str) -> None:
+    if _EDGE in script or _QUOTE in script:
+        raise NotSupported(f"{_EDGE} or {_QUOTE} in a function: copy functions with pg_get_functiondef")
+
+
+def restored_function(script: str, stored: str) -> str:
+    """Undoes `adapted_function`, unless DDL has replaced the body of the `stored` definition."""
+    is_kept = _body_of(script) and _body_of(script) == _body_of(adapted_function(stored))
+    return _with_body(script, _body_of(stored)) if is_kept else script
+
+
+def adapted_block(sql: str) -> str:
+    tokens = tokenize(sql)
+    languages = {after for before, after in pairwise(tokens) if before.text == "language"}
+    for parts in text.quoted_parts(tokens):
+        if parts[0] not in languages:
+            body = text.value_of(sql, parts)[1]
+            return f"{sql[: parts[0].start]} {quote_literal(_adapted(body, True))}{sql[parts[-1].end :]}"
+    return sql
+
+
+@lru_cache(maxsize=500)
+def _body_span(script: str) -> tuple[int, int]:
+    bodies = (each for before, each in pairwise(tokenize(script)) if before.text == "as" and each.text[0] == "$")
+    return next(((each.start, each.end) for each in bodies), (0, 0))
+
+
+def _body_of(script: str) -> str:
+    return script[slice(*_body_span(script))]
+
+
+def _with_body(script: str, body: str) -> str:
+    start, end = _body_span(script)
+    return script[:start] + body + script[end:]
+
+
+def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
+    """Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions."""
+    body = _with_time_casts(body, returned_time)
+    edits, statements = [], list(_statements(body))
+    records = may_record and any(
+        each[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(each) for each, _ in statements
+    )
+    for tokens, semicolon in statements:
+        first, whole = tokens[0].text, Token("", tokens[0].start, tokens[-1].end)
+        sql = body[whole.start : whole.end]
+        if first == "notify" and len(tokens) in (2, 4):
+            payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
+            edits.append((whole, f"IF pg_notify({quote_literal(name(tokens[1].text))}, {payload}) IS NULL THEN END IF"))
+        elif first == "lock":
+            edits.append((whole, f"{_EDGE}EXECUTE {_WITHOUT_LOCK}({_QUOTE} {sql} {_QUOTE}){_EDGE}"))
+        elif not records and _only_executes(tokens) and "lock" in body.lower():
+            rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
+            edits.append((rest, f"{_EDGE}{_WITHOUT_LOCK}(({_EDGE}{rest.text}{_EDGE})::text){_EDGE}"))
+        elif records and first in (*SCHEMA_CHANGES, "set") and not _fills_table(tokens):
+            edits.append((whole, f"{_EDGE}EXECUTE {_RECORD}({_QUOTE} {sql} {_QUOTE}); {_MARK}{_EDGE}"))
+        elif records and _only_executes(tokens):
+            rest = Token(body[tokens[0].end : whole.end], tokens[0].end, whole.end)
+            edits.append((rest, f"{_EDGE}{_RECORD}(({_EDGE}{rest.text}{_EDGE})::text); {_MARK}{_EDGE}"))
+        elif records and first in (*_REPLAYABLE, "create"):
+            if first not in ("perform", "call"):  # PostgreSQL reports the others with a comment at their end
+                sql = body[whole.start : semicolon.start].rstrip()
+            run = code_with_calls("SELECT" + sql[len(first) :] if first == "perform" else sql)
+            escaped = quote_literal(run).replace("\\", "\\\\").replace("\n", "\\n")
+            before = f"{_EDGE}IF {_RECORD}(E{escaped}) IS NULL THEN END IF;{_EDGE}"
+            ended = Token(body[whole.start : semicolon.end], whole.start, semicolon.end)
+            edits.append((ended, f"{before}{ended.text}{_EDGE}{_MARK};{_EDGE}"))
+    return code_with_calls(text.StatementText(body, "").edited(edits).sql)
+
+
+def _with_time_casts(body: str, returned_time: str) -> str:
+    """PL/pgSQL converts a result or a variable's default without our casts, and would read 'now' by its own clock."""
+    tokens, edits = tokenize(body) if mentions_relative_time(body) else [], []
+    for at, (each, following) in enumerate(pairwise(tokens)):
+        if each.text[0] == "'" and following.text == ";" and mentions_relative_time(each.text):
+            before = " ".join([it.text for it in tokens[max(0, at - 16) : at]])
+            if declared := _DECLARES_TIME.search(before):
+                edits.append((each, f"{each.text}{_EDGE}::text::{declared[1]}{_EDGE}"))
+            elif returned_time and before.endswith((" return", " return next")):
+                edits.append((each, f"{each.text}{_EDGE}::text::{returned_time}{_EDGE}"))
+    return text.StatementText(body, "").edited(edits).sql
+
+
+def _only_executes(tokens: list[Token]) -> bool:
+    return tokens[0].text == "execute" and all(each.text not in ("into", "using") for each in _outermost(tokens))
+
+
+def _fills_table(tokens: list[Token]) -> bool:
+    """CREATE TABLE AS is the only DDL that may have variables."""
+    words = [each.text for each in _outermost(tokens)]
+    return words[0] == "create" and "table" in words[:3] and "as" in words
+
+
+def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
+    """Yields the simple statements of PL/pgSQL other than assignments, and their semicolons."""
+    tokens = tokenize(body)
+    first, end = -1, ""
+    places = {token.start: at for at, token in enumerate(tokens)}
+    for token in _outermost(tokens):
+        if not end and token.text not in ("begin", "else", "loop", "exception", ">", ";"):
+            first, end = places[token.start], _HEADS.get(token.text, ";")
+        elif token.text == end:
+            if end == ";" and tokens[first + 1].text not in (":", "=", ".", "["):
+                yield tokens[first : places[token.start]], token
+            end = ""
+
+
+def _outermost(tokens: list[Token]) -> Iterator[Token]:
+    depth = 0
+    for token in tokens:
+        depth += (token.text == "(") - (token.text == ")")
+        if not depth:
+            yield token

@@ -1,0 +1,145 @@
+"""Handles the *broken* entries, whose scripts PostgreSQL does not accept. Version 0.4.0 could store such scripts.
+
+The embedded database lacks these entries, and those that depend on them. So a statement that needs one gets an error
+that names it, and DROP works on the catalog alone. Nothing else may change what such an entry depends on.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.sql.ddl.diff import DryRun
+from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of, surviving_tables
+from nodes.sql.schema import FOREIGN_KEY, INDEX, ROUTINES, SCHEMA, SEQUENCE, TABLE, TRIGGER, TableDef
+from txstore.errors import BadRequest
+from txstore.protocol.lexer import name, tokenize
+
+_PARTS = (INDEX, TRIGGER, FOREIGN_KEY)
+_UNDEFINED = ("42P01", "42704", "42883")  # a table, a type or a function does not exist
+# These match the tokens of a statement, with a space after each.
+_WORD = r'(?:(?:"[^"]*")+|[\w$]+) '
+_NAME = rf"{_WORD}(?:\. {_WORD})?"
+_END = "(?:cascade |restrict )?(?:; )*"
+_DROP = re.compile(
+    rf"drop (?P<kind>materialized view|\w+) (?:concurrently )?(?:if exists )?(?P<name>{_NAME})"
+    rf"(?P<arguments>\( [^()]*\) )?(?:on (?P<table>{_NAME}))?{_END}"
+)
+_DROP_CONSTRAINT = re.compile(
+    rf"alter table (?:if exists )?(?:only )?(?P<table>{_NAME})drop (?P<kind>constraint) (?:if exists )?"
+    rf"(?P<name>{_WORD})(?P<arguments>){_END}"
+)
+_KINDS = {"materialized view": (TABLE,), "constraint": (INDEX, FOREIGN_KEY), "routine": ROUTINES}
+
+
+@contextmanager
+def naming_broken(database: EmbeddedDatabase, identifiers: set[str]) -> Iterator[None]:
+    """Encloses the analysis of a text, after its entries are loaded. The identifier may as well mean a column, so it
+    is refused in advance only if PostgreSQL might take another object instead, or none."""
+    mentioned = database.entries.mentioned(identifiers) if database.broken else []
+    broken = [entry for entry in mentioned if entry.name in database.broken]
+    for entry in broken:
+        has_namesake = sum(other.short_name == entry.short_name for other in mentioned) > 1
+        if entry.kind in ROUTINES or has_namesake or {"if", "exists"} <= identifiers:
+            database.refuse_broken([entry])
+    try:
+        yield
+    except BadRequest as error:
+        if error.info.sqlstate in _UNDEFINED:
+            database.refuse_broken(broken)
+        raise
+
+
+def plan_drop(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan | None:
+    """Returns None unless the request only drops one broken entry. Raises BadRequest."""
+    entries = database.entries
+    target = _target(entries, request.statements[0]) if database.broken and len(request.statements) == 1 else None
+    if target is None or target.name not in database.broken:
+        return None
+    owned = entries.by_name[target.depends_on[0]] if target.kind in _PARTS else target
+    schemas = [entry for entry in entries.dependencies(owned) if entry.kind == SCHEMA]
+    owners = [database.roles.effective(entry.privileges).owner for entry in (owned, *schemas)]
+    if not any(database.roles.is_member(request.context.role_id, owner) for owner in owners):
+        raise BadRequest(f"must be owner of {owned.kind} {owned.short_name}", sqlstate="42501")
+    sequences = [entry for entry in entries.dependencies(target) if _is_own_sequence(entries, entry, target)]
+    dropped = [target, *sequences, *_dependents(entries, [target], request.statements)]
+    commit = commit_of(request, entries, surviving_tables(entries, dropped), dropped)
+    return DdlPlan(commit, [entry.name for entry in dropped])
+
+
+def dropped_along(database: EmbeddedDatabase, dry_run: DryRun, drops_public: bool) -> list[TableDef]:
+    """Returns the broken entries that go together with those that the dry run has dropped. Raises BadRequest."""
+    entries = database.entries
+    if not database.broken:
+        return []
+    gone = []
+    for id, before in dry_run.before.items():
+        after = dry_run.after.get(id)
+        if (entry := entries.table(before.name)) is None:
+            continue
+        if after is None:
+            gone.append(entry)
+        elif (after.name, after.columns, after.filenode) != (before.name, before.columns, before.filenode):
+            database.refuse_broken(entries.dependents(entry))
+    broken = [entries.by_name[name] for name in database.broken]
+    in_public = [entry for entry in broken if drops_public and _is_in_public(entries, entry)]
+    dependents = _dependents(entries, gone + in_public, list(dry_run.statements), only=set(database.broken))
+    return in_public + dependents
+
+
+def _is_in_public(entries: Catalog, entry: TableDef) -> bool:
+    return entry.kind not in _PARTS and all(needed.kind != SCHEMA for needed in entries.dependencies(entry))
+
+
+def _is_own_sequence(entries: Catalog, entry: TableDef, table: TableDef) -> bool:
+    is_owned = entry.kind == SEQUENCE and f"; ALTER SEQUENCE {entry.sql_name} OWNED BY " in table.script
+    return is_owned and entries.dependents(entry) == [table]
+
+
+def _dependents(
+    entries: Catalog, dropped: list[TableDef], statements: list[str], only: set[str] | None = None
+) -> list[TableDef]:
+    """Raises BadRequest if one of them needs CASCADE."""
+    everything = closure(dropped, lambda entry: [it for it in entries.dependents(entry) if not only or it.name in only])
+    dependents = everything[len(dropped) :]
+    names = {entry.name for entry in everything}
+    cascades = all(_spaced(sql).rstrip("; ").endswith(" cascade") for sql in statements)
+    for entry in [] if cascades else dependents:
+        if entry.kind not in (*_PARTS, SEQUENCE) or entry.depends_on[0] not in names:
+            message = f"cannot drop this, because the {entry.kind} {entry.sql_name} depends on it: use CASCADE"
+            raise BadRequest(message, sqlstate="2BP01")
+    return dependents
+
+
+def _spaced(sql: str) -> str:
+    return "".join([f"{token.text} " for token in tokenize(sql)])
+
+
+def _target(entries: Catalog, sql: str) -> TableDef | None:
+    match = _DROP.fullmatch(_spaced(sql)) or _DROP_CONSTRAINT.fullmatch(_spaced(sql))
+    if match is None:
+        return None
+    if match["table"]:
+        tables = _look_up(entries, match["table"])
+        parts = [part for table in tables for part in entries.dependents(table) if part.depends_on[0] == table.name]
+        found = [part for part in parts if part.short_name == name(match["name"].rstrip())]
+    else:
+        found = _look_up(entries, match["name"])
+    found = [entry for entry in found if entry.kind in _KINDS.get(match["kind"], (match["kind"],))]
+    if match["arguments"]:
+        found = [entry for entry in found if _spaced(entry.sql_name).endswith(match["arguments"])]
+    return found[0] if len(found) == 1 else None
+
+
+def _look_up(entries: Catalog, written: str) -> list[TableDef]:
+    """Returns the entries of this name in the first schema that has any."""
+    *schemas, short_name = [name(token.text) for token in tokenize(written) if token.text != "."]
+    candidates = entries.mentioned({*schemas, short_name})
+    for schema in schemas or entries.search_path:
+        full_name = name_in_catalog(TABLE, schema, short_name)
+        if found := [entry for entry in candidates if f"{entry.local_name}(".startswith(f"{full_name}(")]:
+            return found
+    return []

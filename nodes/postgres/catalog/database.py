@@ -1,0 +1,707 @@
+"""Keeps a database of the embedded PostgreSQL in step with the catalog.
+
+The database is only a cache. It gets an entry when a statement needs it, and loses the entry when that has changed. So
+neither the number of tables nor the history of the schema makes a statement or a start slower.
+
+*Invariants*: between two tasks every table is empty, except in the database of table_cache.py.
+Everything that the database holds is as the catalog says.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from functools import cached_property
+from typing import NamedTuple
+
+import msgspec
+import xxhash
+from msgspec.structs import replace
+
+from nodes.postgres.catalog import privileges
+from nodes.postgres.catalog.altering import alter_table_sql
+from nodes.postgres.catalog.bodies import adapted_function
+from nodes.postgres.catalog.collations import fold
+from nodes.postgres.catalog.databases import listing_sql
+from nodes.postgres.catalog.rewriting import script_with_calls, script_with_keywords
+from nodes.postgres.client.connection import FILE_FUNCTIONS, FIRST_USER_ID, PostgresConnection, quote_literal
+from nodes.postgres.client.temp_files import CACHE_DATABASE
+from nodes.sql import routines
+from nodes.sql.catalog import Catalog, closure, name_in_catalog
+from nodes.sql.ddl.introspection import PgObject, refresh_sql
+from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.privileges import PUBLIC_DROPPED, ROLES_ENTRY, Roles, public_schema
+from nodes.sql.schema import (
+    COLLATION,
+    DOMAIN,
+    EXTENSION,
+    FOREIGN_KEY,
+    INDEX,
+    ROUTINES,
+    SCHEMA,
+    SEQUENCE,
+    SHARED_KINDS,
+    TABLE,
+    TRIGGER,
+    TYPE,
+    VIEW,
+    TableDef,
+)
+from nodes.sql.text import identifiers_in
+from nodes.sql.values import collations, types
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
+from txstore.protocol import temporary
+from txstore.protocol.namespaces import namespace_of
+from txstore.protocol.requests import DEFAULT_CONTEXT, DEFAULT_TIMES, FIRST_TYPE_ID, StatementContext
+from txstore.protocol.roles import ADMIN
+
+LOAD_BATCH_SIZE = 100  # a transaction of PostgreSQL can lock only so many tables
+MAX_DEAD_ROWS = 200  # every scan has to skip the rows that were rolled back
+MAX_DEAD_ENTRIES = 300
+FIRST_TABLE_ID = FIRST_TYPE_ID + FIRST_TYPE_ID // 2  # see `table_oid`
+SCRATCH_SCHEMA = f"txstore_scratch_{secrets.token_hex(8)}"  # no user can take this name
+TABLE_KINDS = (TABLE, INDEX, SEQUENCE, FOREIGN_KEY, TRIGGER)  # tables and their parts
+
+MAX_REASON_CHARACTERS = 200
+_SCRIPT_ERRORS = ("0A", "22", "23", "3F", "42", "P0")  # classes of sqlstates
+_LACKS_LOCALE = re.compile(r"^(ICU is not supported|could not create locale|collation .* does not exist)")
+_TABLE_COUNTS = {INDEX: 1, SEQUENCE: 1, TRIGGER: 1, FOREIGN_KEY: 2}  # a part's first dependencies are its tables
+_MATERIALIZED = "materialized view"  # the kind by which it is dropped
+_READS_CATALOGS = re.compile(
+    r"\bpg_(?!sleep|trgm|c_utf8|unicode_fast|temp|notify|advisory|try_advisory)\w+"
+    r"|information_schema|(to_)?reg(class|type|namespace|proc|procedure)|(col|obj)_description"
+    r"|has_\w+_privilege|(to_)?regrole"
+)
+_CATALOGS = "pg_class, pg_attribute, pg_type, pg_depend, pg_constraint, pg_index, pg_attrdef, pg_trigger, pg_statistic"
+
+_available: set[str] = set()  # the extensions of this node's build
+collations.fold_in_postgres = fold
+
+
+class LoadedEntry(NamedTuple):
+    """Describes an entry that the database holds, so that it can be dropped when the catalog no longer has it."""
+
+    digest: str
+    kind: str
+    sql_name: str
+    depends_on: list[str]
+
+
+class ObjectName(NamedTuple):
+    """Describes an object of the database. `name` is as in the catalog, and `table` owns an index or a foreign key."""
+
+    kind: str
+    name: str
+    short_name: str
+    table: str
+
+    @property
+    def lookup_names(self) -> set[str]:
+        """A table of version 0.2.0 has no entry for the index of its primary key, so its own name must find that."""
+        return {self.name, self.table} if self.kind == INDEX else {self.name}
+
+
+ObjectNames = dict[str, ObjectName]  # by PostgreSQL's id
+
+
+class EmbeddedDatabase:
+    """`entries` is the catalog that the database follows. This also looks up the names behind the ids in a tree.
+
+    `maintenance` encloses the work that serves all tasks. A database that `is_for_tools` never gets rows. Its catalogs
+    leave out the store's own tables, which no dump should have.
+    """
+
+    def __init__(
+        self,
+        connection: PostgresConnection,
+        maintenance: Callable[[], AbstractContextManager[None]],
+        is_for_tools: bool,
+    ) -> None:
+        self.connection = connection
+        self._is_for_tools = is_for_tools
+        # These kinds get their `type_id`. Dropping one costs a new connection.
+        self._renumbered = [TYPE, DOMAIN, TABLE, VIEW, _MATERIALIZED] if is_for_tools else [TYPE, DOMAIN]
+        self._maintenance = maintenance
+        self._is_vacuuming = False
+        self.entries = Catalog()
+        self.roles = Roles(None)
+        self._access: tuple[int, str] | None = None  # what `_sync_roles` has last done
+        self.context = DEFAULT_CONTEXT  # of the task
+        self._caller: object = None
+        self._has_other_callers = False  # since the last `recompile`
+        self.is_changing = False  # the task runs DDL, so the catalog may lack some of its schemas
+        self.revision: object = None  # see `DatabaseCatalog`
+        self._listing = ""
+        self.times = DEFAULT_TIMES  # of the statement that is being analysed
+        self.literals: list[int] = []  # the same; see `OidResolver`
+        self.broken: dict[str, str] = {}  # why each entry could not be loaded; see broken.py
+        self._loaded: dict[str, LoadedEntry] = {}
+        self._scripts: dict[str, str] = {}  # of the entries that this connection has loaded
+        self.read_loaded()
+        self._objects: ObjectNames = {}
+        self._ids_by_name: dict[str, dict[str, int]] = {}  # each with its place in the order of listing
+        self._listed_count = 0
+        self.has_listed_domain = False
+        self.descriptions: dict[str, tuple[str, PgObject]] = {}  # by id; see descriptions.py
+        self._newest_id = 0  # among the objects, apart from the renumbered ones
+        self._has_new_objects = True
+        self._names: dict[tuple[str, str], str] = {}
+        self._dead_rows = Counter[str](dict.fromkeys((each.sql_name for each in self._loaded.values()), MAX_DEAD_ROWS))
+        self._dead_entries = 0
+        if not connection.database:  # the last worker may have been killed while it was writing
+            connection.send("CALL txstore_shrink(NULL)")
+
+    def begin_task(self, context: StatementContext) -> None:
+        self._has_other_callers |= (context.role_id, context.search_path) != self._caller
+        self._caller = context.role_id, context.search_path
+        self.context, self.is_changing = context, False
+        self.connection.trees.clear()
+
+    def forget_types(self) -> None:
+        """Call it if functions may have been compiled with types that the rollback removes."""
+        self._has_other_callers = True
+
+    def recompile(self) -> None:
+        """Keeps the task from using functions that were compiled for another role or search path."""
+        if self._has_other_callers:
+            self.connection.run("CALL txstore_recompile()")
+            self._has_other_callers = False
+            self._dead_entries += 3
+
+    # -- following the catalog
+
+    def read_loaded(self) -> None:
+        rows = self.connection.rows("TABLE txstore_loaded")
+        self._loaded = {name: LoadedEntry(*json.loads(loaded)) for name, loaded in rows}
+        self._unlisted = set(self._loaded)  # `objects` may not have seen these
+
+    def sync(self, entries: Catalog, changed: set[str] | None) -> bool:
+        """Drops what differs from `entries`, which must not change until the next call. The caller may know the names
+        that have `changed` since the last one.
+
+        Returns whether this database can go on. It cannot after it has dropped a type, whose id will return while
+        PostgreSQL's session still knows it."""
+        self.entries = entries
+        self.broken = {}
+        self._sync_roles()
+        if (listing := listing_sql(entries, self.roles)) != self._listing:
+            self.connection.run(listing)
+            self._listing = listing
+        if entries.has_code:
+            self.connection.routines = entries.routine_names
+            self.connection.watch()
+        self._note_missing_extensions()
+        stale = self._stale_names(changed)
+        altered = self._alter(stale)
+        stale -= altered.keys()
+        names = sorted(self._dropped_with(stale), key=lambda name: self._loaded[name].kind == SEQUENCE) if stale else []
+        drops = [self._loaded[name] for name in names if self._loaded[name].kind not in (INDEX, FOREIGN_KEY, TRIGGER)]
+        script = [f"DROP {drop_keyword(loaded.kind)} IF EXISTS {loaded.sql_name} CASCADE" for loaded in drops]
+        if names:
+            self._commit(
+                [f"UPDATE txstore_loaded SET entry = jsonb_set(entry, '{{0}}', '\"\"') WHERE name IN ({_list(names)})"]
+            )
+            for at in range(0, len(script), LOAD_BATCH_SIZE):
+                self._commit(script[at : at + LOAD_BATCH_SIZE])
+            self._commit([f"DELETE FROM txstore_loaded WHERE name IN ({_list(names)})"])
+            self._forget(set(names))
+        has_dropped_type = any(each.kind in (*self._renumbered, EXTENSION) for each in drops)
+        return not has_dropped_type and not self._may_declare([*drops, *altered.values()])
+
+    def _alter(self, stale: set[str]) -> dict[str, LoadedEntry]:
+        """Alters tables, and drops their parts, where that spares loading the table again. Returns these entries."""
+        if len(stale) > LOAD_BATCH_SIZE or self.connection.database.startswith(CACHE_DATABASE):
+            return {}
+        scripts = {name: sql for name in sorted(stale) if (sql := self._alter_sql(name))}
+        if not scripts:
+            return {}
+        excluded = self._dropped_with(others) if (others := stale - scripts.keys()) else set()
+        for each in self._loaded.values():  # any other use of a table may rely on its row type
+            excluded.update(each.depends_on[_TABLE_COUNTS.get(each.kind, 0) :])
+        if not (found := {name: self._loaded[name] for name in scripts if name not in excluded}):
+            return {}
+        tables = [self.entries.by_name[name] for name, each in found.items() if each.kind == TABLE]
+        loaded = {each.name: found[each.name]._replace(digest=self._digest(each)) for each in tables}
+        script = [self._adapted(scripts[name]) for name in found]
+        try:
+            self._commit(
+                [*script, f"DELETE FROM txstore_loaded WHERE name IN ({_list([*found])})", _insert_sql(loaded)]
+            )
+        except (BadRequest, NotSupported, TooLarge):  # unlike CREATE TABLE, it computes the constants of a CHECK
+            return {}
+        self._loaded |= loaded
+        self._scripts |= {each.name: each.script for each in tables}
+        if dropped := found.keys() - loaded.keys():
+            self._forget(dropped)
+        return found
+
+    def _alter_sql(self, name: str) -> str:
+        """Returns "" if the stale entry has to go together with its table. A domain or a function could run code."""
+        loaded, script, entry = self._loaded[name], self._scripts.get(name, ""), self.entries.table(name)
+        if not loaded.digest:  # a worker was killed while it was dropping this
+            return ""
+        if loaded.kind == FOREIGN_KEY:
+            return f"ALTER TABLE {self._loaded[loaded.depends_on[0]].sql_name} DROP CONSTRAINT {loaded.sql_name}"
+        if script.startswith("CREATE INDEX "):
+            return f"DROP INDEX {loaded.sql_name}"
+        if entry is None or loaded.kind != TABLE or self._digest(replace(entry, script=script)) != loaded.digest:
+            return ""
+        is_plain = all(it.kind in (SCHEMA, SEQUENCE, COLLATION, EXTENSION) for it in self.entries.dependencies(entry))
+        return alter_table_sql(entry.sql_name, script, entry.script) if is_plain else ""
+
+    def _forget(self, gone: set[str]) -> None:
+        for id in [id for id, it in self._objects.items() if it.name in gone or it.table in gone]:
+            self._remove_object(id)
+        self.descriptions = {id: it for id, it in self.descriptions.items() if id in self._objects}
+        self._forget_descriptions([self._loaded[name] for name in gone])
+        for name in gone:
+            del self._dead_rows[self._loaded.pop(name).sql_name]
+            self._scripts.pop(name, None)
+
+    def _forget_descriptions(self, created_or_dropped: Iterable[LoadedEntry]) -> None:
+        if any(each.kind not in TABLE_KINDS for each in created_or_dropped):
+            self.descriptions.clear()
+
+    def _may_declare(self, dropped: list[LoadedEntry]) -> bool:
+        """Returns whether a routine may have variables with types of these relations, such as `t.a%TYPE`. PL/pgSQL
+        looks them up only once in a session."""
+        names = identifiers_in(" ".join([it.sql_name for it in dropped if it.kind in (TABLE, VIEW, _MATERIALIZED)]))
+        code = (self.entries.by_name[name] for name, each in self._loaded.items() if each.kind in ROUTINES)
+        return bool(names) and any(names & routines.names_in(each.script) for each in code)
+
+    def _stale_names(self, changed: set[str] | None) -> set[str]:
+        """The digest of each entry depends on the roles."""
+        names = self._loaded.keys() if changed is None or ROLES_ENTRY in changed else self._loaded.keys() & changed
+        return {name for name in names if self._loaded[name].digest != self._digest(self.entries.table(name))}
+
+    def _note_missing_extensions(self) -> None:
+        names = {each.short_name for each in self.entries.implicit.values() if each.kind == EXTENSION}
+        if names and not _available:
+            _available.update([name for (name,) in self.connection.rows("SELECT name FROM pg_available_extensions")])
+        self.connection.missing_extensions = sorted(names - _available)
+
+    @property
+    def is_admin(self) -> bool:
+        """Returns whether the task's role has the privileges of all roles."""
+        return ADMIN in self.roles.of(self.context.role_id)
+
+    def _sync_roles(self) -> None:
+        self.roles = self.roles.following(self.entries.table(ROLES_ENTRY))
+        own = privileges.database_sql(self.roles.effective(self.entries.database.privileges), is_trial=False)
+        comment = self.public_schema.script.removeprefix(PUBLIC_DROPPED)
+        script = f"{own}; {self.hand_over_sql(self.public_schema)}; {comment}"
+        if self._access != (self.roles.version, script):
+            self.connection.run(privileges.set_roles_sql(self.roles))
+            self.connection.run(script)
+            self._access = self.roles.version, script
+            self.descriptions.clear()
+
+    @property
+    def public_schema(self) -> TableDef:
+        return public_schema(self.entries.table, self.entries.namespace)
+
+    def _dropped_with(self, stale: set[str]) -> set[str]:
+        """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
+        sequences that a table needs may be its own."""
+        loaded, dependents = self._loaded, dict[str, list[str]]()
+        for name, each in loaded.items():
+            for dep in each.depends_on:
+                dependents.setdefault(dep, []).append(name)
+        parts = [loaded[name] for name in stale if loaded[name].kind in (INDEX, FOREIGN_KEY, SEQUENCE, TRIGGER)]
+        pending = [*stale, *(dep for part in parts for dep in part.depends_on[:1] if dep in loaded)]
+        found = set[str]()
+        while pending:
+            if (name := pending.pop()) not in found:
+                found.add(name)
+                pending += dependents.get(name, [])
+                pending += [dep for dep in loaded[name].depends_on if dep in loaded and loaded[dep].kind == SEQUENCE]
+        return found
+
+    def named(self, identifiers: set[str]) -> list[TableDef]:
+        """Returns the entries that PostgreSQL needs to analyse a statement with these identifiers."""
+        implicit = [*self.entries.implicit.values(), *self.entries.path_schemas]
+        return self.with_dependencies(implicit + self.entries.mentioned(identifiers))
+
+    def referenced(self, identifiers: set[str]) -> list[TableDef]:
+        """Returns the entries that a statement with these identifiers may refer to."""
+        named = self.named(identifiers)
+        if self.reads_catalogs(identifiers, named):
+            found = [
+                entry for entry in self.entries.by_name.values() if not entry.job_id and entry.kind not in SHARED_KINDS
+            ]
+            hidden = {
+                each.name for each in found if self._is_for_tools and each.name.startswith(RESERVED_PREFIX)
+            } - identifiers
+            return [each for each in found if each.name not in hidden]
+        return named
+
+    def reads_catalogs(self, identifiers: set[str], entries: list[TableDef]) -> bool:
+        return any(map(_READS_CATALOGS.fullmatch, identifiers)) or any(map(_reads_catalogs, entries))
+
+    def with_dependencies(self, entries: list[TableDef]) -> list[TableDef]:
+        return closure(entries, lambda entry: [*self.entries.dependencies(entry), *self.entries.parts(entry)])
+
+    def with_named(self, entries: Iterable[TableDef]) -> list[TableDef]:
+        """Works like `with_dependencies`, and also follows the names in the bodies of routines."""
+        known = self.entries
+        return closure(entries, lambda e: [*known.dependencies(e), *known.parts(e), *routines.named_by(known, e)])
+
+    def needs_loading(self, entry: TableDef) -> bool:
+        is_built_in = (entry.kind, entry.short_name) == (SCHEMA, "public")
+        return entry.name not in self._loaded and entry.name not in self.broken and not is_built_in
+
+    def refuse_broken(self, entries: Iterable[TableDef]) -> None:
+        """Call it after `load`. Raises BadRequest."""
+        for entry in entries if self.broken else ():
+            if entry.name in self.broken:
+                message = f"{self.describe_broken(entry.name)}; nothing happened"
+                raise BadRequest(f"{message}. Drop it by a statement of its own, and create it again", sqlstate="42P17")
+
+    def describe_broken(self, name: str) -> str:
+        entry = self.entries.by_name[name]
+        return f"the {entry.kind} {entry.sql_name} cannot be loaded ({self.broken[name]})"
+
+    def load(self, entries: Iterable[TableDef]) -> None:
+        """Creates the entries, after those that they need. It leaves out those that are `broken`."""
+        missing: dict[str, TableDef] = {}
+
+        def add(entry: TableDef, path: tuple[str, ...]) -> None:
+            if entry.name not in path and entry.name not in missing:
+                for dep in self.entries.dependencies(entry) if entry.name not in self._loaded else ():
+                    add(dep, (*path, entry.name))
+                if entry.name not in self._loaded:
+                    missing[entry.name] = entry
+                for part in self.entries.parts(entry):
+                    add(part, (entry.name,))
+
+        if self.entries.has_code:  # creating an index may already need what the body of its function names
+            absent = [each for each in self.with_named(entries) if each.name not in self._loaded]
+            entries = sorted(absent, key=lambda each: not routines.needs_no_table(self.entries, each))
+        for entry in entries:
+            add(entry, ())
+        ordered = [each for each in missing.values() if self.needs_loading(each)]
+        for at in range(0, len(ordered), LOAD_BATCH_SIZE):
+            with self._maintenance():
+                self._create_loadable(ordered[at : at + LOAD_BATCH_SIZE])
+
+    def _create_loadable(self, entries: list[TableDef]) -> None:
+        """After a failure, it tries the entries one by one."""
+        for entry in entries if self.broken else ():
+            for needed in self.entries.dependencies(entry):
+                if needed.name in self.broken:
+                    self.broken[entry.name] = f"it needs the {needed.kind} {needed.sql_name}"
+        entries = [entry for entry in entries if entry.name not in self.broken]
+        try:
+            if entries:
+                self._create(entries)
+        except (BadRequest, NotSupported, ConstraintViolation) as error:
+            if not self._is_fault_of_script(error):
+                raise
+            if len(entries) == 1:
+                self.broken[entries[0].name] = error.info.message[:MAX_REASON_CHARACTERS]
+            else:
+                for entry in entries:
+                    self._create_loadable([entry])
+
+    def _is_fault_of_script(self, error: StoreError) -> bool:
+        """A dump must not leave out what another node could load, or this one later."""
+        connection = self.connection
+        if not connection.is_open or connection.database.startswith(CACHE_DATABASE):
+            return False
+        depends_on_build = bool(connection.missing_extensions) or _LACKS_LOCALE.search(str(error))
+        return error.info.sqlstate[:2] in _SCRIPT_ERRORS and not depends_on_build
+
+    def staged_indexes_sql(self, tables: Iterable[TableDef]) -> str:
+        """Returns the statements that create the tables' staged indexes, and loads what these need. Only the
+        transaction of a write has them, so that neither DDL nor a query of the catalogs sees them."""
+        staged = [each for table in tables for each in self.entries.staged(table)]
+        for each in staged:
+            self.load(self.entries.dependencies(each))
+            self._dead_entries += 1
+        return "; ".join([self._without_domain_checks(each, each.script) for each in staged])
+
+    def _create(self, entries: list[TableDef]) -> None:
+        loaded = {
+            each.name: LoadedEntry(
+                self._digest(each),
+                _MATERIALIZED if each.is_materialized_view else each.kind,
+                each.sql_name,
+                list(each.depends_on),
+            )
+            for each in entries
+        }
+        keys = [each for each in entries if each.kind == FOREIGN_KEY and not self._is_for_tools]
+        disarm = [*map(self._order_sql, keys), "CALL txstore_disable_fk_checks()"] if keys else []
+        scripts = map(self._adapted, map(self._script, entries))
+        insert = _insert_sql(loaded)
+        needed = {dep for each in entries for dep in self.entries.dependencies(each) if dep.name in self._loaded}
+        indexed = {each.depends_on[0] for each in entries if each.kind == INDEX and each.depends_on[1:]}
+        needed.add(self.public_schema)
+        taken = {each: sql for each in needed if (sql := privileges.take_back_sql(each, each.name in indexed))}
+        handed = [self.hand_over_sql(each) for each in (*entries, *taken)]
+        self._commit([*taken.values(), *map(self._without_domain_checks, entries, scripts), *handed, *disarm, insert])
+        self._loaded |= loaded
+        self._scripts |= {each.name: each.script for each in entries}
+        self._unlisted.update(loaded)
+        self._forget_descriptions(loaded.values())
+
+    def _order_sql(self, key: TableDef) -> str:
+        table = self.entries.by_name[key.depends_on[0]]
+        return f"CALL txstore_order_actions({_list([table.sql_name, key.short_name])}, {key.id})"
+
+    def _adapted(self, script: str) -> str:
+        return script_with_keywords(script) if self._is_for_tools else script_with_calls(script)
+
+    def hand_over_sql(self, entry: TableDef) -> str:
+        return privileges.hand_over_sql(entry, self.roles.effective(entry.privileges), self._is_for_tools)
+
+    def _script(self, entry: TableDef) -> str:
+        if entry.kind == TRIGGER and self.connection.database.startswith(CACHE_DATABASE):
+            return ""
+        if entry.kind in ROUTINES:
+            script = entry.script if self._is_for_tools else adapted_function(entry.script)
+            if self.connection.database.startswith(CACHE_DATABASE):
+                script += f"; CALL txstore_disable_routine({quote_literal(entry.sql_name)})"
+            return f"SET LOCAL check_function_bodies = off; {script}"
+        if entry.kind == EXTENSION:
+            return f"CALL txstore_load_extension({_list([entry.short_name, entry.script])})"
+        if entry.kind == SCHEMA and temporary.schema_of(entry.name):
+            return f"CALL txstore_create_temp_schema('{entry.short_name}')"
+        if refresh := refresh_sql(entry):  # that would run its query
+            populate = f"; CALL txstore_populate({quote_literal(entry.sql_name)})"
+            entry = replace(entry, script=entry.script.removesuffix(refresh) + populate)
+        if entry.kind == TABLE and not self.connection.database.startswith(CACHE_DATABASE):
+            renumber = f"CALL txstore_renumber_table({quote_literal(entry.sql_name)}, {table_oid(entry)})"
+            entry = replace(entry, script=f"{entry.script}; {renumber}")
+        if entry.kind not in self._renumbered:
+            return entry.script
+        procedure = "txstore_renumber_row" if entry.kind in (TABLE, VIEW) else "txstore_renumber"
+        return f"{entry.script}; CALL {procedure}({quote_literal(entry.sql_name)}, {type_id(entry)})"
+
+    def _digest(self, entry: TableDef | None) -> str:
+        if entry is None:
+            return "none"
+        access = self.roles.effective(entry.privileges)
+        return xxhash.xxh3_128_hexdigest(f"{entry.kind}{entry.depends_on}{self._script(entry)}{access}".encode())
+
+    def _without_domain_checks(self, entry: TableDef, script: str) -> str:
+        """A domain would validate the constant arrays and records in a script again, and might refuse them by now."""
+        if not may_check_domains(script) or all(
+            each.kind != DOMAIN for each in closure([entry], self.entries.dependencies)
+        ):
+            return script
+        return f"CALL txstore_suspend(txstore_rules('{{}}', '{{}}')); {script}; CALL txstore_resume_constraints()"
+
+    def _commit(self, statements: list[str]) -> None:
+        self._has_new_objects = True
+        self._dead_entries += len(statements)
+        self.connection.commit(";\n".join(statements))
+
+    # -- cleaning up
+
+    def roll_back(self, filled: dict[str, int] | None = None) -> None:
+        """Ends the transaction, which has `filled` this many rows into each table, or else has changed the schema."""
+        if not self.connection.is_open:
+            return
+        self.connection.send("ROLLBACK")
+        self._dead_rows.update(filled or {})
+        self._dead_entries += 10 if filled is None else 0
+        for name in [name for name in filled or () if self._dead_rows[name] > MAX_DEAD_ROWS]:
+            del self._dead_rows[name]
+            self._dead_entries += 1
+            self.connection.send(f"CALL txstore_shrink({quote_literal(name)})")
+            self.connection.send(f"VACUUM {name}")
+            # Without statistics, PostgreSQL plans as it does for a new table.
+            self.connection.send(
+                "SELECT pg_clear_relation_stats(nspname, relname) FROM pg_class JOIN pg_namespace AS n"
+                f" ON n.oid = relnamespace WHERE pg_class.oid = {quote_literal(name)}::regclass"
+            )
+        if self._dead_entries > MAX_DEAD_ENTRIES:
+            self._dead_entries = 0
+            self._is_vacuuming = True
+            self.connection.send(f"VACUUM {_CATALOGS}, pg_proc, pg_statistic_ext, txstore_loaded")
+
+    def count_dead_entries(self, count: int) -> None:
+        """Call it for changes of PostgreSQL's catalogs that will be rolled back."""
+        self._dead_entries += count
+
+    def wait_for_vacuum(self) -> None:
+        """Waits for the VACUUM that an earlier task has started."""
+        if self._is_vacuuming:
+            self._is_vacuuming = False
+            with self._maintenance():
+                self.connection.run("")
+
+    # -- ids
+
+    def objects(self) -> ObjectNames:
+        if self._has_new_objects:
+            loaded = filter(None, map(self.entries.table, self._unlisted))
+            table_ids = {str(table_oid(entry)) for entry in loaded if entry.kind == TABLE}
+            for id, each in self.read_objects([id for id in table_ids if id not in self._objects]).items():
+                if id not in self._objects:
+                    self._add_object(id, each)
+            self._unlisted.clear()
+            self._has_new_objects = False
+        return self._objects
+
+    def _add_object(self, id: str, added: ObjectName) -> None:
+        self._objects[id] = added
+        self._listed_count += 1
+        for name in added.lookup_names:
+            self._ids_by_name.setdefault(name, {})[id] = self._listed_count
+        self.has_listed_domain |= added.kind == DOMAIN
+        if self._newest_id < int(id) < FIRST_TYPE_ID:
+            self._newest_id = int(id)
+
+    def _remove_object(self, id: str) -> None:
+        for name in self._objects.pop(id).lookup_names:
+            del self._ids_by_name[name][id]
+            if not self._ids_by_name[name]:
+                del self._ids_by_name[name]
+
+    def ids_of(self, names: set[str]) -> list[str]:
+        """Returns the ids of the objects with these names and of their indexes, in the order of `objects`."""
+        self.objects()
+        places: dict[str, int] = {}
+        for name in names:
+            places |= self._ids_by_name.get(name, {})
+        return sorted(places, key=places.__getitem__)
+
+    def read_objects(self, ids: list[str]) -> ObjectNames:
+        """Returns the objects that DDL has added or has left of `ids`, and the renumbered types. New ones come in the
+        order of their creation, in which their entries then get their ids."""
+        arguments = f"'{{{','.join(ids)}}}', {self._newest_id}, {FIRST_TABLE_ID}"
+        rows = self.connection.rows(f"SELECT * FROM txstore_list_objects({arguments})")
+        found: ObjectNames = {}
+        namespace = self.entries.namespace
+        for id, kind, schema, word, owner, suffix in rows:  # a table comes before its parts
+            parent = found.get(owner) or self._objects.get(owner)
+            table = "" if parent is None else parent.name.removeprefix(namespace)
+            is_part = kind in (FOREIGN_KEY, TRIGGER)
+            name = f"{table}/{word}{suffix}" if is_part else name_in_catalog(kind, schema, word + suffix)
+            found[id] = _in_namespace(ObjectName(kind, name, word, table), namespace)
+        return found
+
+    def entry_of(self, id: str) -> TableDef | None:
+        found = self.objects().get(id) if int(id) >= FIRST_USER_ID else None
+        return None if found is None else self.entries.table(found.name)
+
+    def operator(self, id: str) -> str:
+        return self._name("SELECT txstore_qualified(oid, oprname) FROM pg_operator WHERE oid = ", id)
+
+    def function(self, id: str) -> str:
+        return self._name("SELECT txstore_qualified(oid, proname) FROM pg_proc WHERE oid = ", id)
+
+    @cached_property
+    def missing_functions(self) -> dict[str, str]:
+        """Maps the ids of the built-in functions that the store does not have to their names."""
+        query = f"""SELECT oid, proname FROM pg_proc WHERE oid < {FIRST_USER_ID} AND proacl IS NOT NULL
+            AND proname !~ '^(txstore_|{FILE_FUNCTIONS})' AND NOT has_function_privilege('public', oid, 'EXECUTE')"""
+        return dict(self.connection.rows(query))
+
+    def type(self, id: str) -> str:
+        """Returns our name of a type. A domain has the name of its base type, and a user's type its own."""
+        return self.result_type(id)[0]
+
+    def result_type(self, id: str) -> tuple[str, int]:
+        """Returns the `type` and the `type_id` of a `Column`."""
+        if int(id) in types.NATIVE:
+            return types.NATIVE[int(id)], 0
+        oid, base, relation, is_array, name = self._name(_TYPE, id).split(" ", 4)
+        name = types.NATIVE.get(int(base)) or (name.upper() if int(base) < FIRST_USER_ID else name)
+        if int(oid) >= FIRST_TYPE_ID or 0 < int(relation) < FIRST_USER_ID:
+            stable_id = int(oid)
+        else:
+            stable_id = type_id(entry) + int(is_array == "t") if (entry := self.entry_of(relation)) else 0
+        return f"{name}[]" if is_array == "t" else name, stable_id
+
+    def operand_type(self, operator: str) -> str:
+        return self._name("SELECT oprleft FROM pg_operator WHERE oid = ", operator)
+
+    def extension_type(self, id: str) -> str:
+        """Returns the name of a type without its schema if an extension defines it, or else ""."""
+        query = "SELECT max(typname) FROM pg_type WHERE typtype = 'b' AND typelem = 0 AND oid = "
+        return self._name(query, id) if int(id) >= FIRST_USER_ID else ""
+
+    def extensions_of(self, ids: Iterable[str]) -> dict[str, str]:
+        """Maps those of the ids that belong to an extension to the id of that extension."""
+        own = [id for id in ids if int(id) >= FIRST_USER_ID]
+        query = f"SELECT id, extension FROM txstore_members WHERE id IN ({_list(own)})"
+        return dict(self.connection.rows(query)) if own else {}
+
+    def collation(self, id: str) -> collations.Collation:
+        if id == collations.NONE:
+            return collations.C
+        return _decode_collation(self._name("SELECT txstore_collation(oid) FROM pg_collation WHERE oid = ", id))
+
+    def is_enum(self, id: str) -> bool:
+        return self._name("SELECT count(*) FROM pg_type WHERE typtype = 'e' AND oid = ", id) == "1"
+
+    def field_types(self, type: str) -> list[str]:
+        """Returns our names of the types of a composite type's fields, or [] for another type."""
+        fields = f"pg_attribute JOIN pg_type ON typrelid = attrelid WHERE pg_type.oid = {quote_literal(type)}::regtype"
+        return [self.type(id) for (id,) in self.connection.rows(f"SELECT atttypid FROM {fields} ORDER BY attnum")]
+
+    def _name(self, query: str, id: str) -> str:
+        if (query, id) not in self._names or (query is _TYPE and int(id) >= FIRST_USER_ID):
+            self._names[query, id] = self.connection.rows(f"{query}{int(id)}")[0][0]
+        return self._names[query, id]
+
+
+_decode_collation = msgspec.json.Decoder(collations.Collation).decode
+
+_TYPE = """SELECT concat_ws(' ', t.oid, e::oid, (SELECT typrelid FROM pg_type WHERE oid = e), e <> t.oid,
+    format_type(e, NULL)) FROM pg_type AS given JOIN pg_type AS t ON t.oid = pg_basetype(given.oid),
+    pg_basetype(CASE WHEN t.typname LIKE '\\_%' AND t.typelem <> 0 THEN t.typelem ELSE t.oid END) AS e
+    WHERE given.oid = """
+
+
+def drop_keyword(kind: str) -> str:
+    """DROP AGGREGATE wants other arguments than `sql_name` has. DROP ROUTINE would also match OUT parameters."""
+    return "ROUTINE" if kind == "aggregate" else kind
+
+
+def may_check_domains(script: str) -> bool:
+    """Returns whether a printed definition may have a constant array or record."""
+    return "}'::" in script or ")'::" in script
+
+
+def _in_namespace(local: ObjectName, namespace: str) -> ObjectName:
+    if prefix := namespace_of(local.name):
+        raise NotSupported(f'a name with "{prefix}" in front, which stands for a database: choose another one')
+    return (
+        local._replace(name=namespace + local.name, table=local.table and namespace + local.table)
+        if namespace
+        else local
+    )
+
+
+def _reads_catalogs(entry: TableDef) -> bool:
+    """Returns whether a view or a default may look at objects that it does not depend on."""
+    return (
+        bool(_READS_CATALOGS.search(entry.script)) if entry.kind == VIEW else "pg_get_serial_sequence" in entry.script
+    )
+
+
+def type_id(entry: TableDef) -> int:
+    """Returns the id by which clients know a type, or the row type of a table or a view. Its array has the next one."""
+    return FIRST_TYPE_ID + 2 * (entry.first_id or entry.id)
+
+
+def table_oid(entry: TableDef) -> int:
+    """Returns the id that a table has in pg_class. Other relations have different ones in each embedded database."""
+    return FIRST_TABLE_ID + (entry.first_id or entry.id)
+
+
+def _insert_sql(loaded: dict[str, LoadedEntry]) -> str:
+    rows = ", ".join([f"({_list([name, json.dumps(each)])})" for name, each in loaded.items()])
+    return f"INSERT INTO txstore_loaded VALUES {rows}" if rows else ""
+
+
+def _list(names: list[str]) -> str:
+    return ", ".join(map(quote_literal, names))

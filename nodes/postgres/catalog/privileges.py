@@ -1,0 +1,75 @@
+"""Builds the statements that give the embedded PostgreSQL its roles, and its objects their owners and privileges.
+
+The login `txstore` creates all objects, and then hands them over. It is a member of every owner. If an owner has
+revoked privileges from itself, the login needs a grant of its own, which no entry records and no tool sees.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.postgres.client.connection import quote_literal
+from nodes.sql.privileges import Roles
+from nodes.sql.schema import SEQUENCE, TableDef
+from txstore.protocol.roles import ADMIN, PUBLIC, Grant, Privileges
+
+# Each kind that has an owner: the SQL that finds it, its word in GRANT, and the number of its privileges.
+OWNED_KINDS = {
+    **dict.fromkeys(("table", "view"), ("{}::regclass", "TABLE", 8)),
+    **dict.fromkeys(("type", "domain"), ("{}::regtype", "TYPE", 1)),
+    **dict.fromkeys(("function", "aggregate"), ("{}::regprocedure", "FUNCTION", 1)),
+    "procedure": ("{}::regprocedure", "PROCEDURE", 1),
+    "sequence": ("{}::regclass", "SEQUENCE", 3),
+    "schema": ("{}::regnamespace", "SCHEMA", 2),
+    "collation": ("{}::regcollation", "", 0),
+    "text search configuration": ("{}::regconfig", "", 0),
+    "text search dictionary": ("{}::regdictionary", "", 0),
+    "extension": ("pg_catalog.txstore_extension_id({})", "", 0),
+}
+
+
+def as_json(value: object) -> str:
+    return quote_literal(msgspec.json.encode(value).decode())
+
+
+def set_roles_sql(roles: Roles) -> str:
+    return f"CALL pg_catalog.txstore_set_roles({roles.version}, {as_json(roles.all)}, {ADMIN})"
+
+
+def database_sql(own: Privileges, is_trial: bool) -> str:
+    """The embedded database needs only CREATE, and must not allow temporary objects. The trial of a GRANT gets all."""
+    acl = own.acl
+    if acl is None:
+        acl = Grant(PUBLIC, own.owner, "TEMPORARY,CONNECT"), Grant(own.owner, own.owner, "CREATE,TEMPORARY,CONNECT")
+    if not is_trial:
+        acl = tuple([Grant(each.grantee, each.grantor, "CREATE") for each in acl if "CREATE" in each.privileges])
+    return f"CALL pg_catalog.txstore_set_privileges(0, 'database', {as_json(replace(own, acl=acl))})"
+
+
+def hand_over_sql(entry: TableDef, privileges: Privileges, is_for_tools: bool) -> str:
+    if entry.kind not in OWNED_KINDS:
+        return ""
+    return f"{_set_sql(entry, as_json(privileges))}; {'' if is_for_tools else _grant_sql(entry)}"
+
+
+def take_back_sql(entry: TableDef, is_indexed: bool) -> str:
+    """Returns the statement that lets the login create what depends on a loaded entry, or "". A table must have the
+    owner of its own sequences. An index is built as its table's owner, who may have lost a function by now."""
+    if entry.kind == SEQUENCE or is_indexed:
+        return _set_sql(entry, "pg_catalog.format('[%s, null, [], []]', 'txstore'::regrole::oid)::jsonb")
+    return _grant_sql(entry)
+
+
+def _set_sql(entry: TableDef, privileges: str) -> str:
+    id = OWNED_KINDS[entry.kind][0].format(quote_literal(entry.sql_name))
+    return f"CALL pg_catalog.txstore_set_privileges({id}, '{entry.kind}', {privileges})"
+
+
+def _grant_sql(entry: TableDef) -> str:
+    owner, acl = entry.privileges.owner, entry.privileges.acl
+    if acl is None or entry.kind not in OWNED_KINDS:
+        return ""
+    _, word, count = OWNED_KINDS[entry.kind]
+    kept = {name for each in acl if each.grantee == owner for name in each.privileges.split(",")}
+    return f"GRANT ALL ON {word} {entry.sql_name} TO txstore" if len(kept) < count else ""

@@ -1,0 +1,252 @@
+"""Rewrites the parts of a statement for which PostgreSQL would use its own clock or its own session.
+
+setup/ can replace functions, but neither keywords such as CURRENT_DATE nor literals such as 'now'.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from itertools import accumulate, chain, pairwise
+
+from nodes.postgres.client.connection import FIRST_USER_ID, PostgresConnection, quote_literal
+from nodes.sql import text, tree
+from nodes.sql.catalog import Catalog
+from nodes.sql.tree import Node
+from nodes.sql.values.types import is_built_in
+from txstore.errors import BadRequest, StoreError
+from txstore.protocol.classifier import DDL
+from txstore.protocol.lexer import Token, tokenize
+from txstore.protocol.requests import FIRST_TYPE_ID, TYPE_BY_ID
+
+_RELATIVE_TIMES = re.compile(r"\b(now|today|tomorrow|yesterday)\b(\(\))?", re.I | re.ASCII)
+_RELATIVE_TIME_VALUE = re.compile(rb"""(?:^|['"{(\[,]) *(?:now|today|tomorrow|yesterday)\b(?!\s*\()""", re.I)
+_CONVERTS_TEXTS = re.compile(r"(jsonb?_to_|(jsonb?_)?populate_)record\w*|xmltable", re.I)
+_TESTS_TEXTS = re.compile(r"pg_input_\w+|jsonb_populate_record_valid|json_(value|query|table)", re.I)
+_ESCAPED = re.compile(r"[\\\r\n]|^[uU]&")  # such a string constant may hide a word
+_TIME_CASTS = [["::", type] for type in ("date", "time", "timetz", "timestamp", "timestamptz")]
+_TYPE_ID = re.compile(TYPE_BY_ID + "([0-9]{10})")
+
+_QUOTED_NAME = ('"', 'u&"', 'U&"')
+_NO_TIME = "txstore "
+_TEXT, _DATE = "25", "1082"
+_TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
+    map(str, (1082, 1083, 1114, 1184, 1266, 1182, 1183, 1115, 1185, 1270, *range(3908, 3914), 4533, 4534, 4535))
+)
+_KEYWORDS = re.compile(
+    r"\b(current_(timestamp|date|time|user|role|catalog|schema)|localtime(stamp)?|(session_)?user)\b", re.I | re.ASCII
+)
+_BEFORE_VARIABLE = ("declare", ";", "for", "foreach")
+_AFTER_ALIAS = (",", ")", ";", "", "from", "into", "where", "union", "order", "loop")
+_BEFORE_EXPRESSION = frozenset((
+    "all", "and", "assert", "between", "both", "by", "case", "default", "distinct", "else", "elseif", "elsif", "from",
+    "having", "if", "ilike", "in", "join", "like", "next", "not", "on", "or", "passing", "perform", "placing", "return",
+    "returning", "select", "symmetric", "then", "using", "value", "when", "where", "while",
+))  # fmt: skip
+_OPERATOR = re.compile(r"[-+*/<>=~!@#%^&|`?(\[,:]+")
+_FIRST = "SELECT;"  # PostgreSQL parses a text with two statements, and then refuses to analyse it
+
+
+def with_calls(connection: PostgresConnection, stmt: text.StatementText) -> text.StatementText:
+    """Turns the keywords into calls. A call allows more than a keyword does, so PostgreSQL parses the text before that.
+    It also finds the keywords that are no expressions, as in `SELECT 1 user`."""
+    edits = _calls(stmt.sql)
+    if edits and _syntax_error_at(connection, stmt.sql):
+        return stmt  # running it reports the error
+    while edits:
+        called = text.StatementText(stmt.sql, stmt.kind).edited(edits)
+        if not (position := _syntax_error_at(connection, called.sql)):
+            break
+        del edits[max(0, sum(start < position for start, _ in called.shifts[0]) - 1)]
+    return stmt.edited(edits)
+
+
+def with_type_names(entries: Catalog, stmt: text.StatementText) -> text.StatementText:
+    """Names the types that a session has given by their ids."""
+    edits = []
+    for token in tokenize(stmt.sql) if TYPE_BY_ID in stmt.sql else ():
+        if found := _TYPE_ID.fullmatch(token.text):
+            id, is_array = divmod(int(found[1]) - FIRST_TYPE_ID, 2)
+            if entry := entries.created_as(id):
+                schema = "public." if len(tokenize(entry.sql_name)) == 1 else ""
+                edits.append((token, schema + entry.sql_name + "[]" * is_array))
+    return stmt.edited(edits) if edits else stmt
+
+
+def code_with_calls(code: str) -> str:
+    """Also turns `'now'::date` and the like into casts of texts, which use our clock."""
+    tokens = tokenize(code) if _RELATIVE_TIMES.search(code) else []
+    edits = [
+        (token, f"{token.text}::text")
+        for at, token in enumerate(tokens)
+        if token.text[0] == "'" and _RELATIVE_TIMES.fullmatch(token.text[1:-1])
+        if [following.text for following in tokens[at + 1 : at + 3]] in _TIME_CASTS
+    ]
+    if calls := _calls(code):
+        tokens = tokenize(code)
+        positions = {token.start: at for at, token in enumerate(tokens)}
+        lexemes = [*(token.text for token in tokens), ""]
+        edits += [(token, call) for token, call in calls if _is_expression(lexemes, positions[token.start])]
+    return text.StatementText(code, DDL).edited(edits).sql
+
+
+def _is_expression(lexemes: list[str], at: int) -> bool:
+    """Returns False for the name of a variable or an alias. The sandbox refuses a keyword that this misses."""
+    previous = lexemes[at - 1]
+    if previous in _BEFORE_VARIABLE or _is_target_of_into(lexemes, at):
+        return False
+    if lexemes[at + 1] not in _AFTER_ALIAS or _is_target_of_into(lexemes, at - 1):
+        return True
+    if previous == ")":
+        depths = accumulate([(lexeme == ")") - (lexeme == "(") for lexeme in reversed(lexemes[:at])])
+        opening = at - next((distance for distance, depth in enumerate(depths, 1) if not depth), at)
+        return lexemes[opening - 1] in ("on", "operator")  # as in DISTINCT ON (…)
+    return previous in _BEFORE_EXPRESSION or _OPERATOR.fullmatch(previous) is not None
+
+
+def _is_target_of_into(lexemes: list[str], at: int) -> bool:
+    while at > 2 and lexemes[at - 1] in (",", "."):
+        at -= 2
+    return lexemes[at - 1] in ("into", "strict")
+
+
+def script_with_calls(script: str) -> str:
+    """Version 0.3.0 has left some keywords in definitions. PostgreSQL has printed these, so all are expressions."""
+    return text.StatementText(script, DDL).edited(_calls(script)).sql
+
+
+def script_with_keywords(script: str) -> str:
+    """Undoes the calls that only the embedded database has, so that PostgreSQL can restore a dump."""
+    tokens, edits = tokenize(script) if '"(' in script else [], []
+    for name, opening, following in zip(tokens, tokens[1:], tokens[2:], strict=False):
+        word = name.text.strip('"')
+        is_call = opening.text == "(" and (following.text == ")" or following.text.isdigit())
+        if is_call and name.end == opening.start and _KEYWORDS.fullmatch(word):
+            edits.append((Token("", name.start, following.end if following.text == ")" else name.end), word))
+    return text.StatementText(script, DDL).edited(edits).sql
+
+
+def mentions_relative_time(sql: str) -> bool:
+    return _RELATIVE_TIMES.search(sql) is not None
+
+
+def may_read_relative_times(texts: list[str], data: Iterable[bytes], runs_code: bool) -> bool:
+    """Returns whether a statement may convert 'now' and the like without a cast.
+    `texts` are its own and those of its routines. `data` has its parameters and its rows."""
+    if not (runs_code or text.uses_name(texts[0], _CONVERTS_TEXTS)):
+        return False
+    return any(map(_RELATIVE_TIME_VALUE.search, chain(map(str.encode, texts), data)))
+
+
+def needs_soft_errors(sql: str) -> bool:
+    """Returns whether it may try a conversion without raising its error, which only built-in input functions allow."""
+    return text.uses_name(sql, _TESTS_TEXTS, followed_by="(")
+
+
+def mentions_keywords(sql: str) -> bool:
+    return _KEYWORDS.search(sql) is not None
+
+
+def _calls(sql: str) -> list[tuple[Token, str]]:
+    tokens = tokenize(sql) if mentions_keywords(sql) else []
+    lexemes = [*(token.text for token in tokens), ""]
+    return [
+        (token, f'"{token.text}"' + ("" if lexemes[at + 1] == "(" else "()"))
+        for at, token in enumerate(tokens)
+        if _KEYWORDS.fullmatch(token.text) and lexemes[at - 1] not in ("as", ".")
+    ]
+
+
+def _syntax_error_at(connection: PostgresConnection, sql: str) -> int:
+    """Returns the position of the first error, or 0. Outside a transaction, the savepoint fails without harm."""
+    connection.send("SAVEPOINT parsing")
+    position = 0
+    try:
+        connection.describe(_FIRST + sql)
+    except BadRequest as error:
+        position = error.info.detail.get("position", len(_FIRST)) - len(_FIRST)
+    connection.send("ROLLBACK TO parsing; RELEASE parsing")
+    return position
+
+
+def time_literals(connection: PostgresConnection, sql: str, query: Node, clock: str) -> list[tuple[Token, str]]:
+    """Returns the edits that write out 'now', 'today' and the like, wherever the typed tree reads them as times.
+    `clock` has the statements that set the time, its zone, and the role for the CHECKs of domains."""
+    types: dict[int, str] = {}  # by the offset of a constant
+    for node in tree.walk(query):
+        constant, type = (
+            (node["arg"], node["resulttype"]) if node[""] == "COERCEVIAIO" else (node, node.get("consttype", ""))
+        )
+        if constant[""] == "CONST" and (type in _TIME_TYPES or int(type) >= FIRST_USER_ID):
+            types[int(constant["location"])] = type
+    if not types:
+        return []
+    suspects = [each for each in _strings(sql) if _RELATIVE_TIMES.search(each.text) or _ESCAPED.search(each.text)]
+    literals = [(each, types[at]) for each in suspects if (at := len(sql[: each.start].encode())) in types]
+    if not literals:
+        return []
+    values = ", ".join([f"({each.text}, {type})" for each, type in literals])
+    changed = f"SELECT nullif(txstore_write_out(column1, column2), column1) FROM (VALUES {values})"
+    try:
+        texts = connection.rows(f"BEGIN; {clock}; {changed}")
+    finally:
+        if connection.is_open:
+            connection.send("ROLLBACK")
+    return [(each, quote_literal(new)) for (each, _), (new,) in zip(literals, texts, strict=True) if new]
+
+
+def ddl_time_literals(connection: PostgresConnection, sql: str) -> list[tuple[Token, str]]:
+    """Does the same for DDL, so that all its plans and pages get one time. DDL has no tree, so each word is tried."""
+    strings = _strings(sql) if _RELATIVE_TIMES.search(sql) else []
+    bodies = {each.start for before, each in pairwise(tokenize(sql) if strings else ()) if before.text == "as"}
+    lexemes = [
+        Token(word[0], *word.span())
+        for each in strings
+        if each.start not in bodies
+        for word in _RELATIVE_TIMES.finditer(sql, each.start, each.end)
+    ]
+    return [
+        (each, connection.rows(f"SELECT txstore_write_out({quote_literal(each.text)})")[0][0])
+        for each in lexemes
+        if _has_invalid_time(connection, sql[: each.start] + _NO_TIME + sql[each.start :])
+    ]
+
+
+def _has_invalid_time(connection: PostgresConnection, ddl: str) -> bool:
+    """Only a literal fails, because without the clock a cast of such a word gives NULL."""
+    connection.send("SAVEPOINT probe; SET LOCAL txstore.now = ''")
+    try:
+        connection.execute(ddl)
+    except StoreError as error:
+        return error.info.sqlstate == "22007" and _NO_TIME in str(error)
+    finally:
+        connection.send("ROLLBACK TO probe; RELEASE probe")
+    return False
+
+
+def time_parameter(connection: PostgresConnection, type: str, value: str) -> str:
+    """Does the same for the text of a parameter, by the clock of the open transaction."""
+    if (type.startswith(("DATE", "TIME", "TS")) or not is_built_in(type)) and _RELATIVE_TIMES.search(value):
+        return connection.rows(f"SELECT txstore_write_out({quote_literal(value)}, {quote_literal(type)})")[0][0]
+    return value
+
+
+def date_parameters(sql: str, query: Node, function: Callable[[str], str]) -> list[tuple[Token, str]]:
+    """Returns the edits that keep `date($1)` the date of a TIMESTAMPTZ, although setup/ adds `date(text)`."""
+    starts = set()
+    for node in tree.walk(query):
+        if node.get("funcresulttype") == _DATE and node["funcformat"] == "0" and function(node["funcid"]) == "date":
+            (argument,) = node["args"]
+            if argument.get("paramtype") == _TEXT:
+                starts.add(len(sql.encode()[: max(0, int(argument["location"]))].decode()))
+    return [
+        (token, f"{token.text}::timestamptz")
+        for token, following in pairwise(tokenize(sql) if starts else ())
+        if token.start in starts and following.text == ")"
+    ]
+
+
+def _strings(sql: str) -> list[Token]:
+    """Returns each string constant as one token, together with its U&, its further lines and its UESCAPE."""
+    spans = [(each[0].start, each[-1].end) for each in text.quoted_parts(tokenize(sql))]
+    return [Token(sql[start:end], start, end) for start, end in spans if not sql.startswith(_QUOTED_NAME, start)]

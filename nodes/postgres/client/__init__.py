@@ -1,0 +1,1 @@
+"""Connects a worker process to the embedded PostgreSQL, and limits what a statement may use there."""

@@ -1,0 +1,582 @@
+"""Connects to the embedded PostgreSQL, and turns its errors into ours.
+
+Two sessions that fill the same row into one table would block each other. So each connection has a database of its own,
+which outlives it and serves the next one. But a rollback does not undo everything, such as setval. So the database is
+dropped if code has run there that the sandbox has refused, or has not seen to its end.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import itertools
+import os
+import re
+import select
+import signal
+import time
+from collections.abc import Container, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import IO
+
+import psutil
+import psycopg
+from psycopg import pq
+from psycopg.pq import DiagnosticField, ExecStatus
+
+from nodes.core.limits import MAX_BYTES, overflow
+from nodes.postgres.client import sandbox
+from nodes.postgres.client.builds import explained, refuse_missing_locale
+from nodes.postgres.client.temp_files import CACHE_DATABASE, CACHE_DATABASE_ID, CACHE_DATABASE_IDS, space
+from nodes.sql.schema import Locale, literal
+from txstore.errors import (
+    BadRequest,
+    ConstraintViolation,
+    LockNotAvailable,
+    NotSupported,
+    StoreError,
+    TooLarge,
+    Unavailable,
+    truncate_message,
+)
+
+CONNECT_S, RETRY_S = 60.0, 0.01
+SUPERUSER = "txstore_superuser"
+MAX_CLAIMS = 200  # each waits for 50 ms
+CHUNK_ROWS = 100
+MAX_WARNINGS = 100
+DROP_TIMEOUT_MS = 2_000
+SPACE_CHECK_S = 0.25  # how often a running statement looks at the disk space
+FIRST_USER_ID = sandbox.FIRST_USER_ID
+MAX_DATABASES = 48  # beyond this many, unused ones are dropped; an empty one takes 8 MB of disk
+MAX_BACKEND_BYTES = 200 << 20
+COLLATIONS_DATABASE = "collations"  # see collations.py
+
+C_LOCALE = Locale()
+
+Result = pq.abc.PGresult
+CopyData = bytes | Iterator[bytes]
+Cells = list[list[bytes | None]]
+
+_CLASSES: dict[str, type[StoreError]] = {
+    "0A": NotSupported, "23": ConstraintViolation, "44": ConstraintViolation, "53": TooLarge, "54": TooLarge,
+}  # fmt: skip
+# setup/ denies the functions that the store does not have. Those for files are denied as in PostgreSQL.
+FILE_FUNCTIONS = "pg_(?:read_|ls_|stat_file)|lo_..port"
+_DENIED = re.compile(rf"permission denied for function (?!{FILE_FUNCTIONS})(\w+)")
+_SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
+_NOT_GRANTED = ("01006", "01007")
+_SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")
+_USED, _TAINTED = 1, 2  # bits in the size of a slot's file: its database must be shrunk, or dropped
+_DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
+_DETAILS = {
+    "more": DiagnosticField.MESSAGE_DETAIL,
+    "hint": DiagnosticField.MESSAGE_HINT,
+    "table": DiagnosticField.TABLE_NAME,
+    "column": DiagnosticField.COLUMN_NAME,
+    "constraint": DiagnosticField.CONSTRAINT_NAME,
+}
+_RAISED = {
+    "schema": DiagnosticField.SCHEMA_NAME,
+    "type": DiagnosticField.DATATYPE_NAME,
+    "where": DiagnosticField.CONTEXT,
+}
+_NOTICE = {"severity": DiagnosticField.SEVERITY, "sqlstate": DiagnosticField.SQLSTATE,
+    "message": DiagnosticField.MESSAGE_PRIMARY, **_DETAILS, **_RAISED}  # fmt: skip
+
+
+_process = lru_cache(maxsize=1)(psutil.Process)  # creating one costs more than reading its memory
+
+
+class PostgresLost(Unavailable):
+    """The connection has ended. Nothing that ran on it had any effect, so the work can be repeated."""
+
+
+class PostgresConnection:
+    """Talks to the server whose socket is in `socket_dir`, and waits for it if it is starting. Raises PostgresLost, as
+    all methods do. `trees` has the last tree that PostgreSQL printed. It waits until `database` is free, if that is
+    given. Each database of the store has its own `suffix` for that name, and its `locale`."""
+
+    def __init__(self, socket_dir: Path, database: str = "", suffix: str = "", locale: Locale = C_LOCALE) -> None:
+        self.trees: list[str] = []
+        self.sandbox = sandbox.Sandbox()
+        self.is_watched = False
+        self._refusal = ""  # of the sandbox
+        self.effects: list[bytes] = []  # see effects.py
+        self.missing_extensions: list[str] = []  # see builds.py
+        self.routines: Container[str] = ()  # the names of the users' own
+        self.warnings: list[dict[str, str]] = []  # that a GRANT or a REVOKE has not done all that it says
+        until = time.monotonic() + CONNECT_S
+        while True:
+            try:
+                self._slot, self._connection = _open(socket_dir, database, suffix, locale)
+                break
+            except OSError as error:
+                refuse_missing_locale(str(error))
+                if time.monotonic() > until:
+                    message = f"this node's private PostgreSQL does not start, see its log ({error}); nothing happened"
+                    raise PostgresLost(message) from error
+                select.select([], [], [], RETRY_S)  # time.sleep fails under libfaketime
+        self._connection.notice_handler = self._on_notice
+        self.pid = self._connection.backend_pid
+        self.database = database
+        self.row_count = 0  # of the last `stream`
+        self._check_at = 0.0
+        self._readable = select.poll()
+        self._readable.register(self._connection.socket, select.POLLIN)
+        self._database_id = 0
+        self._database_id = int(self.rows(_DATABASE_ID)[0][0])
+
+    def close(self) -> None:
+        """Stops a running statement, and leaves the database to `shrink_abandoned` or to the next connection."""
+        self._connection.notice_handler = None  # this cycle would keep `trees` until a full garbage collection
+        self._connection.finish()
+        self._slot.close()
+
+    def release(self) -> None:
+        """Lets other workers take the database. Whoever does so ends this session first (`txstore_claim`)."""
+        self._slot.close()
+
+    def reacquire(self) -> None:
+        """Undoes `release`, or else closes the connection. If it stays open, nobody has used the database meanwhile."""
+        if self._slot.closed and self.is_open:
+            path = Path(self._slot.name)
+            try:
+                self._slot, _ = _slot(path.parent, path.name, fcntl.LOCK_NB)
+                if _state_of(self._slot) & _TAINTED:
+                    raise _lost()
+                path.touch()  # see `_drop_unused`
+                self.send("")  # `run` would leave the database tainted if the session has ended
+                list(self._results())
+            except (OSError, PostgresLost):
+                self.close()
+
+    @contextmanager
+    def reopened(self) -> Iterator[None]:
+        """Lets the catalogs be read once more after `close`. A tainted database stays so, and must run no code."""
+        path = Path(self._slot.name)
+        self.is_watched = False
+        self._refusal = ""
+        try:
+            self._slot, self._connection = _open_again(path)
+            self._readable = select.poll()
+            self._readable.register(self._connection.socket, select.POLLIN)
+            if int(self.rows(_DATABASE_ID)[0][0]) != self._database_id:
+                raise _lost()
+            yield
+        finally:
+            self.close()
+
+    def _on_notice(self, notice: Result) -> None:
+        """libpq ignores an exception, such as MemoryError, so a report counts as refused until it was examined."""
+        if not self._refusal:
+            self._refusal = "code whose statements are too large to be examined"
+            self._refusal = self._examine(notice)
+
+    def _examine(self, notice: Result) -> str:
+        if notice.error_field(DiagnosticField.SQLSTATE) == b"TX001":
+            if sandbox.is_raised_by("txstore_report", _field(notice, DiagnosticField.CONTEXT)):
+                self.effects.append(notice.error_field(DiagnosticField.MESSAGE_PRIMARY) or b"")
+            return ""
+        if notice.error_field(DiagnosticField.SOURCE_FUNCTION) != b"elog_node_display":
+            fields = {name: text for name, code in _NOTICE.items() if (text := _field(notice, code))}
+            if fields["sqlstate"] in _NOT_GRANTED and "where" not in fields and len(self.warnings) < MAX_WARNINGS:
+                self.warnings.append(fields)
+            stack = fields.get("where", "")
+            if fields["sqlstate"] == sandbox.REFUSAL and sandbox.is_raised_by("txstore_refuse", stack):
+                return self.sandbox.on_refusal(truncate_message(fields.get("message", "")), stack)
+            self.sandbox.on_message(fields)
+            return ""
+        tree = (notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1")
+        title, stack = _field(notice, DiagnosticField.MESSAGE_PRIMARY), _field(notice, DiagnosticField.CONTEXT)
+        if not stack:
+            self.trees[:] = [tree]
+        return self.sandbox.on_tree(title, tree.replace("\n", " "), stack) if self.is_watched else ""
+
+    def watch(self) -> None:
+        """Turns the sandbox on. Call it outside a transaction, before any code of users can run."""
+        if not self.is_watched:
+            self.run(sandbox.WATCH_SQL)
+            self.is_watched = True
+
+    def _check_sandbox(self) -> None:
+        if self._refusal:
+            if self.is_open:  # the code may have switched off the check for a closed connection
+                with suppress(OSError):
+                    os.kill(self.pid, signal.SIGTERM)
+            self.close()
+            raise NotSupported(self._refusal)
+
+    def commit(self, script: str, copies: Sequence[CopyData] = ()) -> None:
+        """Runs our own statements. They may call a function, so the commit waits until the sandbox has seen all."""
+        try:
+            self.run(f"BEGIN; {script}", copies)
+        finally:
+            if self.is_open:
+                self.run("COMMIT")  # after an error, this rolls back
+
+    def run(self, script: str, copies: Sequence[CopyData] = ()) -> list[Result]:
+        """Runs our own statements. Each COPY gets the next of `copies`. Returns the results that have columns."""
+        self._begin(self._connection.send_query, script.encode())
+        return [result for result in self._results(iter(copies)) if result.status == ExecStatus.TUPLES_OK]
+
+    def rows(self, query: str) -> list[list[str]]:
+        """Returns the rows of our own query. NULL becomes ""."""
+        return [[(cell or b"").decode() for cell in row] for row in cells(self.run(query)[-1])]
+
+    def send(self, script: str) -> None:
+        """Sends statements that run no code of users, without waiting. The next call skips their results."""
+        self._begin(self._connection.send_query, script.encode(), may_run_code=False)
+
+    def describe(self, sql: str) -> Result:
+        """Has PostgreSQL analyse a client's statement, and returns the types of its parameters and its columns."""
+        self._begin(self._connection.send_prepare, b"", sql.encode())
+        list(self._results())
+        self._begin(self._connection.send_describe_prepared, b"")
+        return list(self._results())[-1]
+
+    def execute(self, sql: str, params: Sequence[str | None] = (), max_bytes: int = 0) -> tuple[Cells, int]:
+        """Runs a client's statement, and returns its rows and its row count. Raises TooLarge beyond `max_bytes`."""
+        rows: Cells = []
+        size = 0
+        for chunk in self.stream(sql, params):
+            rows += chunk
+            size += sum(map(size_of, chunk))
+            if 0 < max_bytes < size:
+                self.close()
+                raise result_too_large()
+        return rows, self.row_count
+
+    def stream(self, sql: str, params: Sequence[str | None], chunk_rows: int = CHUNK_ROWS) -> Iterator[Cells]:
+        """Runs a client's statement, and yields its rows in chunks. A caller that stops early must `close`."""
+        values = [None if value is None else value.encode() for value in params]
+        self._begin(self._connection.send_query_params, sql.encode(), values)
+        self._connection.set_chunked_rows_mode(chunk_rows)
+        count = 0
+        try:
+            for result in self._results():
+                count += result.ntuples
+                self.row_count = max(result.command_tuples or 0, count)
+                yield cells(result)
+        except MemoryError:
+            self.close()
+            raise overflow(str(result_too_large())) from None
+
+    @property
+    def is_open(self) -> bool:
+        return _is_open(self._connection)
+
+    @property
+    def is_bloated(self) -> bool:
+        """Returns whether the server's process keeps much memory. Some of its caches never shrink, such as that of
+        time zones, so one user could leave nothing for the next."""
+        try:
+            return bool(_process(self.pid).memory_info().data > MAX_BACKEND_BYTES)
+        except (OSError, psutil.Error):
+            return False
+
+    def _begin(self, send: object, *arguments: object, may_run_code: bool = True) -> None:
+        self._check_sandbox()
+        if may_run_code:
+            self._mark(_USED | _TAINTED)  # in advance, because the worker may be killed
+        try:
+            while self._connection.get_result() is not None:
+                pass
+            self._check_at = time.monotonic() + SPACE_CHECK_S
+            send(*arguments)  # type: ignore[operator]
+        except psycopg.OperationalError as error:
+            raise _lost() from error
+
+    def _mark(self, state: int) -> None:
+        if self.is_watched and self.is_open and not self._refusal:
+            self._slot.truncate(state)
+
+    def _results(self, copies: Iterator[CopyData] | None = None) -> Iterator[Result]:
+        failure = None
+        try:
+            while (result := self._next_result()) is not None:
+                if result.status == ExecStatus.COPY_IN and copies is not None:
+                    self._copy(next(copies))
+                elif result.status == ExecStatus.FATAL_ERROR:
+                    if not result.error_field(DiagnosticField.SQLSTATE) and b"memory" in result.error_message:
+                        raise MemoryError  # libpq itself has none left
+                    failure = failure or result
+                else:
+                    yield result
+        except psycopg.OperationalError as error:
+            raise _lost() from error
+        self._mark(_USED)
+        if failure is not None:
+            raise explained(_error_of(failure, self.routines), self.missing_extensions) if self.is_open else _lost()
+
+    def _next_result(self) -> Result | None:
+        while self._connection.is_busy():
+            self._check_sandbox()
+            self._readable.poll(SPACE_CHECK_S * 1000)
+            self._check_space()
+            try:
+                self._connection.consume_input()
+            except psycopg.OperationalError as error:
+                if "memory" in str(error):
+                    raise MemoryError from error
+                raise
+        self._check_sandbox()
+        return self._connection.get_result()
+
+    def _copy(self, data: CopyData) -> None:
+        try:
+            for part in [data] if isinstance(data, bytes) else data:
+                self._connection.put_copy_data(part)
+                self._check_space()
+        except BaseException:
+            self.close()
+            raise
+        self._connection.put_copy_end()
+
+    def _check_space(self) -> None:
+        if time.monotonic() > self._check_at:
+            try:
+                space.check_backend(self._database_id, self.pid)
+            except TooLarge:
+                self.close()
+                raise
+            self._check_at = time.monotonic() + SPACE_CHECK_S
+
+
+def size_of(row: list[bytes | None]) -> int:
+    return sum(map(len, filter(None, row))) + 8 * len(row) + 4
+
+
+def result_too_large() -> TooLarge:
+    return TooLarge(f"a result has at most {MAX_BYTES} bytes at once: read it in pages, or ask for less")
+
+
+def cells(result: Result) -> Cells:
+    get, columns = result.get_value, range(result.nfields)
+    return [[get(row, column) for column in columns] for row in range(result.ntuples)]
+
+
+def quote_literal(text: str) -> str:
+    """Returns PostgreSQL's literal for a text."""
+    return "'" + text.replace("'", "''") + "'"
+
+
+def _lost() -> PostgresLost:
+    return PostgresLost("this node's private PostgreSQL has ended during the statement; nothing happened")
+
+
+def _field(result: Result, name: DiagnosticField) -> str:
+    return (result.error_field(name) or b"").decode(errors="replace")
+
+
+def missing_function(name: str) -> NotSupported:
+    if name == "pg_stat_get_activity":
+        return NotSupported(f"pg_stat_activity and the function {name}: the admin lists the connections")
+    return NotSupported(
+        f"the function {name}: remove it from this statement, or from the view, CHECK or default that calls it"
+        " (ALTER TABLE … ALTER … DROP DEFAULT); see docs/reference/sql.md"
+    )
+
+
+def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
+    field = partial(_field, result)
+    sqlstate, message = field(DiagnosticField.SQLSTATE), field(DiagnosticField.MESSAGE_PRIMARY)
+    detail: dict[str, object] = {name: truncate_message(field(code)) for name, code in _DETAILS.items() if field(code)}
+    if position := field(DiagnosticField.STATEMENT_POSITION):
+        detail["position"] = int(position)
+    if sandbox.user_frames(field(DiagnosticField.CONTEXT)):
+        detail |= {name: truncate_message(field(code)) for name, code in _RAISED.items() if field(code)}
+    if sqlstate == "55P03" and sandbox.is_raised_by_store(field(DiagnosticField.CONTEXT)):
+        return LockNotAvailable(message)
+    if sqlstate == "57014" or (sqlstate[:1] == "5" and field(DiagnosticField.SOURCE_FUNCTION) == "exec_stmt_raise"):
+        return BadRequest(message, sqlstate=sqlstate, detail=detail)  # the server itself is well
+    if message in ("permission denied for language c", "permission denied for language internal"):
+        return NotSupported("a function in another language than SQL or PL/pgSQL")
+    if message == "invalid transaction termination":
+        return NotSupported("COMMIT or ROLLBACK in a procedure or a DO block: end the transaction in the client")
+    if sqlstate == "42501" and (denied := _DENIED.fullmatch(message)) and denied[1] not in routines:
+        return missing_function(denied[1])
+    if sqlstate == "42501" and (denied := _SYSTEM.fullmatch(message)):
+        return NotSupported(f"this use of the system's {denied[1]}: the catalog is read-only, and has no statistics")
+    if message.startswith("permission denied to create temporary tables"):
+        return NotSupported("a temporary object at this place: create it by a statement of its own, in an SQL session")
+    if message == "must be superuser to create a base type":
+        return NotSupported("a base type of your own: use a domain, an enum or a composite type")
+    if sqlstate == "53100":
+        return Unavailable(f"the disk for this node's temporary files is full ({message}); nothing happened")
+    if sqlstate[:2] in ("57", "58", ""):
+        return PostgresLost(f"this node's private PostgreSQL failed ({message}); nothing happened")
+    return _CLASSES.get(sqlstate[:2], BadRequest)(message, sqlstate=sqlstate, detail=detail)
+
+
+def _open(socket_dir: Path, dbname: str, suffix: str, locale: Locale) -> tuple[IO[str], pq.abc.PGconn]:
+    """Returns a slot and a connection to its database. Raises OSError while the server is not there."""
+    if dbname == COLLATIONS_DATABASE:
+        return io.StringIO(), _open_collations(socket_dir)
+    if dbname == CACHE_DATABASE:
+        return io.StringIO(), _open_cache(socket_dir, suffix, locale)
+    for slot, database in [_slot(socket_dir, dbname + suffix)] if dbname else _free_slots(socket_dir, suffix):
+        if _state_of(slot) & _TAINTED and not drop_database(socket_dir, database):
+            slot.close()
+            continue
+        connection = _connect(socket_dir, "txstore", database)
+        if b"does not exist" in connection.error_message:
+            _create(socket_dir, database, locale)
+            connection = _connect(socket_dir, "txstore", database)
+        claimed = _claim(connection)
+        if claimed:
+            slot.truncate(_USED)
+            return slot, connection
+        reason = connection.error_message.decode(errors="replace")
+        connection.finish()
+        slot.close()
+        if claimed is None:
+            raise ConnectionError(reason)
+    raise ConnectionError(f"an earlier session still uses the database {dbname}")
+
+
+def _open_again(path: Path) -> tuple[IO[str], pq.abc.PGconn]:
+    """Raises PostgresLost if another worker has taken the slot, or the last session does not end."""
+    try:
+        slot, database = _slot(path.parent, path.name, fcntl.LOCK_NB)
+    except OSError as error:
+        raise _lost() from error
+    connection = _connect(path.parent, "txstore", database)
+    if any(_claim(connection) for _ in range(MAX_CLAIMS)):
+        return slot, connection
+    connection.finish()
+    slot.close()
+    raise _lost()
+
+
+def _open_cache(socket_dir: Path, suffix: str, locale: Locale) -> pq.abc.PGconn:
+    """All workers share this database, so it needs no slot. Dropping a table there must not wait for a long SELECT."""
+    options = "options='-c lock_timeout=200 -c default_statistics_target=100 -c random_page_cost=1.5'"
+    connection = _connect(socket_dir, "txstore", CACHE_DATABASE + suffix, options)
+    if b"does not exist" in connection.error_message:
+        id = CACHE_DATABASE_ID + int(suffix[1:] or "0", 16) % CACHE_DATABASE_IDS
+        _create(socket_dir, CACHE_DATABASE + suffix, locale, f"OWNER txstore OID {id}")
+        connection = _connect(socket_dir, "txstore", CACHE_DATABASE + suffix, options)
+    if not _is_open(connection):
+        raise ConnectionError(connection.error_message.decode(errors="replace"))
+    return connection
+
+
+def _open_collations(socket_dir: Path) -> pq.abc.PGconn:
+    connection = _connect(socket_dir, "txstore", COLLATIONS_DATABASE)
+    if b"does not exist" in connection.error_message:
+        _create(socket_dir, COLLATIONS_DATABASE, C_LOCALE)
+    if not _is_open(connection):
+        raise ConnectionError(connection.error_message.decode(errors="replace"))  # the caller tries again
+    return connection
+
+
+def shrink_abandoned(socket_dir: Path) -> None:
+    """Frees the disk space in databases that workers have left, because one may have been killed while it was writing.
+    A database that cannot be reached yet keeps its mark for the next call."""
+    for path in socket_dir.glob("worker*"):
+        with suppress(OSError, psycopg.OperationalError), path.open("a") as slot:
+            if _state_of(slot) & _USED:
+                fcntl.flock(slot, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if _shrink(socket_dir, path.name):
+                    slot.truncate(_state_of(slot) & _TAINTED)
+
+
+def _state_of(slot: IO[str]) -> int:
+    return os.fstat(slot.fileno()).st_size
+
+
+def _shrink(socket_dir: Path, database: str) -> bool:
+    connection = _connect(socket_dir, "txstore", database, "connect_timeout=2")
+    try:
+        if not _claim(connection):
+            return b"does not exist" in connection.error_message  # the server has started again
+        return connection.exec_(b"CALL txstore_shrink(NULL)").status == ExecStatus.COMMAND_OK
+    finally:
+        connection.finish()
+
+
+def _claim(connection: pq.abc.PGconn) -> bool | None:
+    """Returns False while an earlier session uses the database, and None if the server does not answer."""
+    with suppress(psycopg.OperationalError):
+        if _is_open(connection) and (rows := cells(connection.exec_(b"CALL txstore_claim(NULL)"))):
+            return rows == [[b"t"]]
+    return None
+
+
+def _is_open(connection: pq.abc.PGconn) -> bool:
+    return connection.status == pq.ConnStatus.OK
+
+
+def _connect(socket_dir: Path, user: str, database: str, more: str = "") -> pq.abc.PGconn:
+    settings = "client_encoding=UTF8 options='' port=5432 sslmode=disable gssencmode=disable"  # whatever PG* says
+    return pq.PGconn.connect(f"host='{socket_dir}' user={user} dbname={database} {settings} {more}".encode())
+
+
+def _slot(socket_dir: Path, database: str, flags: int = 0) -> tuple[IO[str], str]:
+    """Returns a locked file, and the name of the database that belongs to it."""
+    slot = (socket_dir / database).open("a")
+    try:
+        fcntl.flock(slot, fcntl.LOCK_EX | flags)
+        if not os.fstat(slot.fileno()).st_nlink:
+            raise BlockingIOError(f"the database {database} has just been dropped")
+    except OSError:
+        slot.close()
+        raise
+    return slot, database
+
+
+def _free_slots(socket_dir: Path, suffix: str) -> Iterator[tuple[IO[str], str]]:
+    for number in itertools.count():
+        with suppress(BlockingIOError):
+            yield _slot(socket_dir, f"worker{number}{suffix}", fcntl.LOCK_NB)
+
+
+def _create(socket_dir: Path, database: str, locale: Locale, options: str = "") -> None:
+    """Tries to copy the template. It gets its name together with its locale, because the worker may be killed."""
+    columns = ", ".join(
+        [f"{name} = {literal(value)}" for name, value in {**locale.columns, "datname": database}.items()]
+    )
+    with _in_template(socket_dir) as connection:
+        _drop_unused(socket_dir, connection)
+        connection.exec_(b"DROP DATABASE IF EXISTS unfinished")
+        connection.exec_(f"CREATE DATABASE unfinished {options} STRATEGY file_copy".encode())
+        connection.exec_(f"UPDATE txstore_real_pg_database SET {columns} WHERE datname = 'unfinished'".encode())
+
+
+def drop_database(socket_dir: Path, database: str) -> bool:
+    """Returns whether it is gone. PostgreSQL waits for all its processes, of which one may be stuck."""
+    status = None
+    with _in_template(socket_dir) as connection:
+        connection.exec_(f"SET statement_timeout = {DROP_TIMEOUT_MS}".encode())
+        status = connection.exec_(f"DROP DATABASE IF EXISTS {database} (FORCE)".encode()).status
+    return status == ExecStatus.COMMAND_OK
+
+
+def _drop_unused(socket_dir: Path, connection: pq.abc.PGconn) -> None:
+    """Drops the free databases that were opened longest ago, down to MAX_DATABASES."""
+    slots = [each for each in socket_dir.iterdir() if _SLOT.fullmatch(each.name)]
+    excess = len(slots) - MAX_DATABASES
+    for path in sorted(slots, key=lambda each: each.stat().st_mtime):
+        if excess <= 0:
+            return
+        with suppress(BlockingIOError), _slot(socket_dir, path.name, fcntl.LOCK_NB)[0]:
+            dropped = connection.exec_(f"DROP DATABASE IF EXISTS {path.name} (FORCE)".encode())
+            if dropped.status == ExecStatus.COMMAND_OK:
+                path.unlink()
+            excess -= 1
+
+
+@contextmanager
+def _in_template(socket_dir: Path) -> Iterator[pq.abc.PGconn]:
+    """Nobody else may be connected to the template while it is copied."""
+    with (socket_dir / "template").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        connection = _connect(socket_dir, SUPERUSER, "template1")
+        try:
+            with suppress(psycopg.OperationalError):
+                yield connection
+        finally:
+            connection.finish()

@@ -1,0 +1,136 @@
+"""Keeps the temporary files of large statements, and enforces the node's quota for them.
+
+Each statement has a directory beside the embedded PostgreSQL, which all workers of the node can reach. The gateway has
+it deleted (nodes/gateway/execution/spool.py). Writing a file again replaces it, so a task can still be repeated.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.constants import Constants
+from txstore.errors import TooLarge, Unavailable
+
+CACHE_DATABASE, CACHE_DATABASE_ID = "cache", 1_000_000_000  # it has a quota of its own (table_cache.py)
+CACHE_DATABASE_IDS = 100_000_000  # each database of the store has its own, with one of this many ids
+_CACHES = "10????????"
+MIN_COUNTED_BYTES = 2 << 20  # smaller files of a database are mostly its catalogs
+RESERVED_BYTES = 2 << 30  # or a tenth of a small disk, which the node's data may share
+
+
+class TempSpace:
+    """`root` is the directory of the embedded PostgreSQL. It is set before the first task, like the `constants`."""
+
+    def __init__(self) -> None:
+        self.root = Path()
+        self.constants = Constants()
+
+    def write(self, name: str, content: bytes) -> None:
+        """`name` is "directory/file". Raises TooLarge or Unavailable."""
+        self._check(len(content))
+        user = name.partition("-")[0]
+        if _bytes_in(self._glob(f"temp/{user}-*")) + len(content) > self.constants.temp_bytes // 2:
+            raise self._exceeded("this user's rows in temporary files and unread results exceed half of")
+        path = self.root / "temp" / name
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(content)
+        except OSError as error:
+            raise _unusable(error) from error
+
+    def read(self, name: str) -> bytes:
+        """Raises Unavailable."""
+        try:
+            return (self.root / "temp" / name).read_bytes()
+        except OSError as error:
+            raise _unusable(error) from error
+
+    def check_backend(self, database_id: int, pid: int) -> None:
+        """Raises TooLarge if there is no space left, and this process of PostgreSQL has a share in that."""
+        has_tables = not fnmatch(str(database_id), _CACHES) and self.database_bytes(database_id)
+        if has_tables or self._glob(f"data*/base/pgsql_tmp/pgsql_tmp{pid}.*"):
+            self._check(0)
+
+    def database_bytes(self, database_id: int) -> int:
+        return _bytes_in(self._glob(f"data*/base/{database_id}"), MIN_COUNTED_BYTES)
+
+    def cache_bytes(self) -> int:
+        return _bytes_in(self._glob(f"data*/base/{_CACHES}"), MIN_COUNTED_BYTES)
+
+    def is_disk_low(self) -> bool:
+        disk = shutil.disk_usage(self.root)
+        return disk.free < min(RESERVED_BYTES, disk.total // 10)
+
+    def _check(self, added: int) -> None:
+        databases = [each for each in self._glob("data*/base/*") if not each.match(_CACHES)]
+        used = _bytes_in(self._glob("temp/*")) + _bytes_in(databases, MIN_COUNTED_BYTES)
+        if used + added > self.constants.temp_bytes:
+            raise self._exceeded("this node's temporary files exceed")
+        if self.is_disk_low():
+            message = "the disk for this node's temporary files is almost full; the statement had no effect"
+            raise TooLarge(f"{message}. Free some space, or set TMPDIR to another disk", sqlstate="53100")
+
+    def _exceeded(self, subject: str) -> TooLarge:
+        message = f"{subject} temp_bytes ({self.constants.temp_bytes} bytes); the statement had no effect"
+        return TooLarge(f"{message}. Ask for fewer rows or columns, or raise that setting", sqlstate="53400")
+
+    def _glob(self, pattern: str) -> list[Path]:
+        try:
+            return list(self.root.glob(pattern))
+        except OSError:  # the server is starting again
+            return []
+
+
+space = TempSpace()
+
+
+def directory_of(user: int, seed: bytes) -> str:
+    return f"{user}-{seed.hex()}"
+
+
+def _bytes_in(directories: Iterable[Path], min_bytes: int = 0) -> int:
+    sizes: list[int] = []
+    for directory in directories:
+        with suppress(OSError), os.scandir(directory) as files:  # others delete files meanwhile
+            sizes.extend(each.stat().st_size for each in files)
+    return sum([size for size in sizes if size >= min_bytes])
+
+
+def _unusable(error: OSError) -> Unavailable:
+    return Unavailable(f"this node cannot use a temporary file ({error.strerror}); nothing happened")
+
+
+class WriteTempFile(msgspec.Struct, array_like=True, tag="write temp"):
+    """Writes a list of packed rows."""
+
+    result_type: ClassVar[Any] = None
+    name: str
+    packed: list[bytes]
+
+    def run(self, _: object = None) -> None:
+        space.write(self.name, msgspec.msgpack.encode(self.packed))
+
+
+class ReadTempFile(msgspec.Struct, array_like=True, tag="read temp"):
+    result_type: ClassVar[Any] = bytes
+    name: str
+
+    def run(self, _: object = None) -> bytes:
+        return space.read(self.name)
+
+
+class DeleteTempFiles(msgspec.Struct, array_like=True, tag="delete temp"):
+    result_type: ClassVar[Any] = None
+    directories: list[str]
+
+    def run(self, _: object = None) -> None:
+        for name in self.directories:
+            shutil.rmtree(space.root / "temp" / name, ignore_errors=True)

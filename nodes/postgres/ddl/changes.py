@@ -1,0 +1,534 @@
+"""Has the embedded PostgreSQL run schema changes.
+
+`PlanDdl` makes a dry run, and describes the objects before and after it. `BackfillPage` applies the change to one page
+of existing rows, which it thereby converts, checks and indexes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import product
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Evaluator
+from nodes.grammar import syntax_of
+from nodes.postgres import loader
+from nodes.postgres.catalog import broken, public_schema
+from nodes.postgres.catalog.collations import check_locale
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.rewriting import ddl_time_literals, with_calls
+from nodes.postgres.client.connection import quote_literal
+from nodes.postgres.client.sandbox import LoadingSandbox, Sandbox
+from nodes.postgres.ddl import grants
+from nodes.postgres.ddl.descriptions import describe_after, describe_before
+from nodes.postgres.ddl.reloading import reading_printed_texts, refuse_unloadable
+from nodes.postgres.execution.evaluation import GatherResult, encoded_steps, read_sequences, set_sequences_sql
+from nodes.postgres.loader import report_damage, set_clock_sql, suspend_rules_sql
+from nodes.postgres.planning.analysis import client_error_positions, refuse_physical_conversion
+from nodes.postgres.planning.creation import (
+    Creation,
+    check_concurrent_refresh,
+    fill_of,
+    placed,
+    read_creation,
+    refuse_other_sessions,
+    with_temp_schema,
+)
+from nodes.postgres.session.context import enter, enter_sql, leave, set_role_sql
+from nodes.postgres.worker import process, with_database
+from nodes.sql import text
+from nodes.sql.catalog import Catalog, closure
+from nodes.sql.databases import DEFAULT_LOCALE
+from nodes.sql.ddl.databases import DatabasePlanner
+from nodes.sql.ddl.diff import DryRun, NeedsForeignKeys
+from nodes.sql.ddl.passes import TablePass
+from nodes.sql.ddl.planner import CatalogCommit, DdlPlan, DdlRequest, plan_change, plan_clean_up, plan_truncation
+from nodes.sql.ddl.system import is_system_change, plan_system_change
+from nodes.sql.gather import changes, rows
+from nodes.sql.gather.changes import TableDelta
+from nodes.sql.gather.planner import without_ddl
+from nodes.sql.gather.reads import ReadContext
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import IndexedTable
+from nodes.sql.privileges import PUBLIC_DROPPED
+from nodes.sql.routines import names_in
+from nodes.sql.schema import (
+    CATALOG_TABLE,
+    COLLATION,
+    DOMAIN,
+    EXTENSION,
+    FOREIGN_KEY,
+    IMMEDIATE,
+    INDEX,
+    ROUTINES,
+    SCHEMA,
+    SEQUENCE,
+    TABLE,
+    TRIGGER,
+    TYPE,
+    DatabaseDef,
+    IndexDef,
+    Locale,
+    SequenceState,
+    TableDef,
+    as_change,
+    quote,
+)
+from nodes.sql.sequences import definition_of
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError, TooLarge
+from txstore.protocol import database_commands
+from txstore.protocol.classifier import is_truncate, is_type_command
+from txstore.protocol.lexer import tokenize
+from txstore.protocol.requests import TimeSettings
+
+# With these keywords, ALTER can change the limits of a sequence.
+_CHANGES_LIMITS = frozenset(("minvalue", "maxvalue", "as", "type"))
+_DEFINES_CODE = frozenset((*ROUTINES, "routine"))
+_NOT_VALID = "SELECT oid FROM pg_constraint WHERE oid >= 16384 AND contype IN ('c', 'n') AND NOT convalidated"
+_MEMBERS = "SELECT string_agg((pg_identify_object(class, id, 0)).identity, ' ') FROM txstore_members"
+_FILES = "SELECT oid, relfilenode FROM pg_class WHERE oid >= 16384 AND relkind IN ('r', 'S')"
+_NEW_ROW = re.compile(r'new row for relation (".*") violates check constraint (".*")')
+_NEW_NULL = re.compile(r'null value in (column ".*") violates not-null constraint')
+
+
+class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
+    """Plans the DDL statements of one request together. Without any, it drops the request's staged entries."""
+
+    result_type: ClassVar[Any] = DdlPlan
+
+    request: DdlRequest
+
+    def run(self, evaluator: Evaluator) -> DdlPlan:
+        return with_database(evaluator, 0, self._plan, self.request.layer, self.request.context)
+
+    def _plan(self, database: EmbeddedDatabase) -> DdlPlan:
+        if not self.request.statements:
+            return plan_clean_up(self.request, process.catalogs.whole(self.request.layer))
+        if is_system_change(self.request):
+            return plan_system_change(self.request, process.catalogs.whole(self.request.layer))
+        if any(map(grants.is_on_database, self.request.statements)):
+            return grants.plan_for_databases(database, self.request)
+        if any(map(database_commands.is_database_command, self.request.statements)):
+            return _plan_database(database, self.request)
+        is_one_shot = not self.request.last_version and not self.request.is_restore
+        if is_one_shot and any(_creation_in(each).needs_transaction for each in self.request.statements):
+            return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
+        if (
+            len(self.request.statements) > 1
+            and is_one_shot
+            and any(map(public_schema.action_of, self.request.statements))
+        ):
+            return DdlPlan(CatalogCommit([]), [], needs_transaction=True)
+        identifiers = identifiers_of(self.request)
+        refuse_other_sessions(database.entries.mentioned(identifiers), self.request.context)
+        identifiers |= grants.unnamed_objects(self.request.statements, database.entries)
+        identifiers |= public_schema.unnamed_objects(self.request.statements, database.entries)
+        for name in identifiers & {"txstore_loaded", "txstore_databases"}:
+            raise BadRequest(f"permission denied for table {name}", sqlstate="42501")
+        database.load(database.named(identifiers))
+        if (drop := broken.plan_drop(database, self.request)) is not None:
+            return drop
+        with broken.naming_broken(database, identifiers_of(self.request)):
+            return self._plan_in_postgres(database, identifiers)
+
+    def _plan_in_postgres(self, database: EmbeddedDatabase, identifiers: set[str]) -> DdlPlan:
+        if not any(map(is_truncate, self.request.statements)):
+            # Most changes leave the foreign keys alone, which may lead to hundreds of other tables.
+            try:
+                with suppress(NeedsForeignKeys):
+                    return self._plan_change(database, identifiers, with_keys=False)
+            except BadRequest as error:
+                if error.info.sqlstate != "2BP01":  # its detail should list all dependents
+                    raise
+        elif self.request.may_delete and (tables := self._truncated(database, identifiers)):
+            return plan_truncation(self.request, database.entries, tables)
+        return self._plan_change(database, identifiers, with_keys=True)
+
+    def _truncated(self, database: EmbeddedDatabase, identifiers: set[str]) -> list[TableDef]:
+        """Returns the tables that a TRUNCATE empties, or [] if it does more, such as restarting a sequence."""
+        affected = load_affected(database, identifiers)
+        database.refuse_broken(entry for entry in affected if entry.kind in (FOREIGN_KEY, TRIGGER))
+        database.objects()
+        try:
+            database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}")
+            before = set(map(tuple, database.connection.rows(_FILES)))
+            run_ddl(database, 0, self.request.statements[0], self.request.times)
+            found = [database.entry_of(id) for id, file in database.connection.rows(_FILES) if (id, file) not in before]
+            database.count_dead_entries(len(found))
+        finally:
+            database.roll_back()
+        tables = [each for each in found if each and each.kind == TABLE and each.id != CATALOG_TABLE]
+        return sorted(tables, key=lambda each: each.id) if tables == found else []
+
+    def _plan_change(self, database: EmbeddedDatabase, identifiers: set[str], with_keys: bool) -> DdlPlan:
+        while True:
+            affected = load_affected(database, identifiers, with_keys)
+            unread_sequences = [
+                each for each in affected if each.kind == SEQUENCE and each.id not in self.request.last_values
+            ]
+            if unread_sequences and "alter" in identifiers and identifiers & _CHANGES_LIMITS:
+                return DdlPlan(CatalogCommit([]), [], unread_sequences=[without_ddl(each) for each in unread_sequences])
+            names = {entry.name for entry in affected}
+            try:
+                dry_run = self._dry_run(database, names, init_sequences_sql(self.request, affected))
+                # PostgreSQL may have chosen a name that belongs to an entry which the embedded database does not hold.
+                others = [each for each in dry_run.after.values() if each.name not in names]
+                taken = {each.short_name for each in others if database.entries.table(each.name)}
+                if not with_keys and any(each.kind == FOREIGN_KEY and each.short_name in taken for each in others):
+                    raise NeedsForeignKeys
+                if any(each.kind == EXTENSION for each in others):
+                    members = text.identifiers_in(database.connection.rows(_MEMBERS)[0][0])
+                    taken |= {each.short_name for each in database.entries.mentioned(members)}
+                if taken <= identifiers:
+                    return self._plan_with_fill(database, dry_run)
+            finally:
+                database.roll_back()
+                if any(map(is_type_command, self.request.statements)) and database.connection.is_open:
+                    # In the cached plans of setup/, a call may have become a cast to a type that is gone now.
+                    database.connection.send("DISCARD PLANS")
+            identifiers |= taken
+
+    def _plan_with_fill(self, database: EmbeddedDatabase, dry_run: DryRun) -> DdlPlan:
+        """Adds what PostgreSQL was not told. Such a statement comes alone, or with the script of its own object."""
+        creations = [each for each in map(_creation_in, self.request.statements) if each.needs_transaction]
+        fill = None
+        for creation, (id, each) in product(creations, dry_run.after.items()):
+            if each.kind == TABLE and (id not in dry_run.before or dry_run.before[id].filenode != each.filenode):
+                each.on_commit = creation.on_commit or each.on_commit
+                each.is_populated |= creation.fills
+                fill = fill_of(database, creation, each) if creation.fills and not self.request.is_restore else None
+        built_in = grants.changed_built_ins(database, self.request.statements)
+        built_in += public_schema.changed_entry(database, dry_run)
+        unloaded = broken.dropped_along(database, dry_run, any(entry.script == PUBLIC_DROPPED for entry in built_in))
+        plan = plan_change(self.request, database.entries, dry_run, database, built_in, unloaded)
+        if not self.request.is_restore:
+            refuse_unloadable(database, dry_run)
+        plan.fill, plan.warnings = fill, database.connection.warnings
+        return plan
+
+    def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
+        database.connection.warnings = []
+        existing = objects = database.objects()
+        ids = database.ids_of(names)
+        database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
+        before, shard_by = describe_before(database, ids), dict[str, tuple[str, ...]]()
+        if prelude := public_schema.prelude_sql(database, self.request.statements, names):
+            database.connection.run(prelude)
+        is_restore = self.request.is_restore
+        if is_restore or not self.request.context.checks_bodies:
+            database.connection.run("SET LOCAL check_function_bodies = off")
+        if is_restore:  # a domain may refuse a constant by now
+            database.connection.run(suspend_rules_sql([]))
+        for number, sql in enumerate(self.request.statements):
+            stmt = run_ddl(database, number, sql, self.request.times)
+            previous, objects = objects, database.read_objects(ids)
+            if stmt.name_list is not None:
+                shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
+        if is_restore:
+            database.connection.run("CALL txstore_resume_constraints()")
+        elif database.has_listed_domain or DOMAIN in [obj.kind for obj in objects.values()]:
+            supported = [id for id, obj in before.items() if not obj.unsupported]
+            _refuse_domain_constants(database, supported + [id for id in objects if id not in existing])
+        with reading_printed_texts():
+            after = describe_after(database, objects, before)
+        old_names = {each.name for each in before.values()}
+        refuse_other_sessions([each for each in after.values() if each.name not in old_names], self.request.context)
+        if database.connection.is_watched and not is_restore:
+            _refuse_code_in_loading(database, [id for id, each in after.items() if each != before.get(id)])
+        if keys := ",".join([id for id, each in after.items() if each.kind == FOREIGN_KEY and each != before.get(id)]):
+            database.connection.run(f"CALL txstore_try_foreign_keys('{{{keys}}}')")
+        return DryRun(self.request.statements, before, after, shard_by, is_restore)
+
+
+def _plan_database(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
+    if len(request.statements) > 1:
+        raise NotSupported("a statement about a database together with others: send it alone", sqlstate="25001")
+    database.connection.describe(request.statements[0])  # this only checks the syntax
+    command = database_commands.parse(request.statements[0])
+    if command.setting and command.value is not None:
+        setting = f"{quote(command.setting)} TO {quote_literal(command.value)}"
+        try:  # PostgreSQL validates the default of a role in the same way
+            database.connection.run("BEGIN" if "." in command.setting else f"BEGIN; ALTER ROLE txstore SET {setting}")
+        finally:
+            database.roll_back({})
+    plan = DatabasePlanner(request, command, process.catalogs.whole(request.layer)).plan()
+    change = plan.commit.catalog[0].ddl
+    for each in as_change(change).put if change and command.action == database_commands.CREATE else ():
+        if isinstance(each.detail, DatabaseDef) and each.detail.locale not in (Locale(), DEFAULT_LOCALE):
+            check_locale(each.detail.locale)
+    return plan
+
+
+def _creation_in(sql: str) -> Creation:
+    return read_creation(text.read(sql, text.NUMBERED))
+
+
+def _refuse_domain_constants(database: EmbeddedDatabase, ids: list[str]) -> None:
+    """The refusal in an index's description comes too late for its keys, because describing them reads their text."""
+    query = f"SELECT 1 FROM pg_index WHERE indexrelid = ANY('{{{','.join(ids)}}}')"
+    if database.connection.rows(f"{query} AND txstore_has_domain_constant(indexprs)"):
+        raise NotSupported("a constant array or record with a domain in an index: write ARRAY[…] or ROW(…)")
+
+
+def _refuse_code_in_loading(database: EmbeddedDatabase, ids: list[str]) -> None:
+    database.connection.sandbox = LoadingSandbox()
+    try:
+        with reading_printed_texts():
+            database.connection.run(f"CALL txstore_fold_constants('{{{','.join(ids)}}}')")
+    finally:
+        database.connection.sandbox = Sandbox()
+
+
+def init_sequences_sql(request: DdlRequest, affected: list[TableDef]) -> str:
+    """Returns the statements that give the sequences their last values, if those matter, against which PostgreSQL
+    checks new limits. All count as called, so that a RESTART shows."""
+    sequences = [each for each in affected if each.kind == SEQUENCE]
+    values = [request.last_values.get(each.id, definition_of(each).first) for each in sequences]
+    return set_sequences_sql(sequences, [SequenceState(value, True) for value in values])
+
+
+def identifiers_of(request: DdlRequest) -> set[str]:
+    return {
+        short_name
+        for sql in request.statements
+        for short_name in (names_in if "$" in sql else text.identifiers_in)(sql)
+    }
+
+
+def load_affected(database: EmbeddedDatabase, identifiers: set[str], with_keys: bool = True) -> list[TableDef]:
+    """Loads and returns everything that DDL with these identifiers may change, together with what that needs.
+    `with_keys` includes the foreign keys that it does not name."""
+    if identifiers & _DEFINES_CODE:
+        database.connection.watch()
+    database.is_changing = True
+    neighbours = partial(_affected, database.entries, "truncate" in identifiers, with_keys)
+    named = database.entries.mentioned(identifiers)
+    database.load([*database.entries.implicit.values(), *database.entries.path_schemas, *named])
+    # Many tables may use an extension or a collation, which only DDL that has this keyword can change.
+    named = [each for each in named if each.kind not in (EXTENSION, COLLATION) or each.kind in identifiers]
+    affected = database.with_dependencies(closure(named, neighbours))
+    database.load(affected)
+    return [entry for entry in affected if entry.kind != SEQUENCE or entry.name not in database.broken]
+
+
+def _affected(entries: Catalog, truncates: bool, with_keys: bool, entry: TableDef) -> list[TableDef]:
+    """Returns what may change together with an entry: its dependents, its own sequences, and the table of a part."""
+    depends_on = entries.dependencies(entry)
+    is_part = entry.kind in (INDEX, SEQUENCE) or (entry.kind == FOREIGN_KEY and truncates)
+    found = [
+        *(each for each in entries.dependents(entry) if with_keys or each.kind != FOREIGN_KEY),
+        *(each for each in depends_on if each.kind == SEQUENCE),
+        *depends_on[: int(is_part)],
+    ]
+    return [each for each in found if not each.job_id and each.kind != SCHEMA]
+
+
+def run_ddl(database: EmbeddedDatabase, number: int, sql: str, times: TimeSettings) -> text.StatementText:
+    try:
+        stmt = with_temp_schema(text.read(sql, text.NUMBERED), database.context)
+        creation = read_creation(with_calls(database.connection, stmt))
+        stmt, is_temporary = placed(database, creation)
+        if is_temporary:
+            database.connection.run(f"CALL txstore_create_temp_schema({quote_literal(database.context.temp_schema)})")
+        _refuse_disabled_keys(database.entries, stmt.sql)
+        grants.prepare(database, stmt.sql)
+        enter(database, times)
+        if syntax_of(sql).keeps_search_path:
+            _use_written_path(database)
+        if creation.is_concurrent:
+            check_concurrent_refresh(database, creation)
+        stmt = stmt.edited(ddl_time_literals(database.connection, stmt.sql))
+        with client_error_positions(stmt):
+            database.connection.execute(stmt.sql, [None] * creation.parameter_count)
+        leave(database, times)
+        refuse_physical_conversion(stmt.sql)
+        if database.connection.is_watched:
+            database.connection.run("CALL txstore_refuse_overloads()")
+    except StoreError as error:
+        error.info.statement = number
+        raise
+    return stmt
+
+
+def _use_written_path(database: EmbeddedDatabase) -> None:
+    """FROM CURRENT must store "$user", for which the context has the name of the role."""
+    context = database.context
+    if context.temp_schema:
+        raise NotSupported("SET search_path FROM CURRENT in a session with temporary objects: write the path")
+    ((path, role),) = database.connection.rows("SELECT pg_catalog.current_setting('search_path'), CURRENT_USER")
+    written = database_commands.schemas_in(path)
+    resolved = database_commands.resolve_search_path(path, role)
+    if "$user" in written and resolved == context.search_path:  # code may have another path than its session
+        database.connection.run(f"SET LOCAL search_path = {', '.join(map(quote, written))}")
+
+
+def _refuse_disabled_keys(entries: Catalog, ddl: str) -> None:
+    """The store checks foreign keys without PostgreSQL's triggers, so it would go on doing that."""
+    words = [token.text for token in tokenize(ddl)] if "disable" in ddl.lower() else []
+    disables_all = any(words[at : at + 3] == ["disable", "trigger", "all"] for at in range(len(words)))
+    if disables_all and any(map(entries.foreign_keys, entries.mentioned(text.identifiers_in(ddl)))):
+        raise NotSupported("DISABLE TRIGGER ALL on a table with foreign keys: use DISABLE TRIGGER USER")
+
+
+class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
+    """Returns the steps that write a page to the new table and the new indexes, and the checks of new foreign keys.
+    `seed` makes hidden keys, and `seq_states` has the states of the pass's sequences.
+
+    The engine does not enforce every unique index. So the answer says which rows of the new table are
+    `dependent_reads`, and another run compares the page with these `conflicting_rows`.
+    """
+
+    result_type: ClassVar[Any] = GatherResult
+
+    request: DdlRequest
+    table_pass: TablePass
+    packed: PackedRows
+    seq_states: list[SequenceState]
+    seed: bytes
+    conflicting_rows: PackedRows = []
+
+    def run(self, evaluator: Evaluator) -> GatherResult:
+        return with_database(evaluator, 0, self._convert, self.request.layer, self.request.context)
+
+    def _convert(self, database: EmbeddedDatabase) -> GatherResult:
+        table_pass, source = self.table_pass, self.table_pass.source
+        current = database.entries.table(source.name)
+        if current is None or (current.id, current.version) != (source.id, source.version):
+            return GatherResult(is_stale=True)
+        stored = rows.unpack(source, self.packed)
+        database.load(named := loader.named_in(database.entries, source, stored))
+        try:
+            self._fill_and_change(database, stored)
+            with loader.refusing_virtual_errors([table_pass.target]):
+                indexed = [IndexedTable(table_pass.target, table_pass.indexes)]
+                loader.refuse_unstable_keys(database, indexed, self.request.times, only_written=False)
+                (result,) = database.connection.run(loader.select_all_sql(table_pass.target, table_pass.indexes))
+            states = read_sequences(database, table_pass.sequences) if table_pass.sequences else []
+            self._refuse_older_sequences(database)
+            loader.refuse_unreadable(database.connection, table_pass.target)
+            if table_pass.copies:
+                loader.refuse_unstable(database, table_pass.target)
+            if self.conflicting_rows:
+                self._load_conflicting_rows(database)
+        finally:
+            database.roll_back({source.sql_name: len(stored)})
+            database.roll_back()
+        found = loader.parse_rows(result, table_pass.target, table_pass.indexes, set())
+        loader.refuse_new_names(database.entries, table_pass.target, [each.row for each in found], named)
+        if table_pass.target.has_hidden_key and table_pass.copies:
+            loader.assign_hidden_keys(table_pass.target, found, self.seed)
+        elif table_pass.target.has_hidden_key and table_pass.indexes:
+            loader.restore_hidden_keys(table_pass.target, found, stored)
+        written = self._to_result(found, states)
+        written.is_converted = table_pass.copies and not loader.is_same(table_pass.target, found, stored)
+        return written
+
+    def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row]) -> None:
+        table_pass, connection = self.table_pass, database.connection
+        init_sql = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
+        clock = loader.set_clock_sql(self.request.now_us, self.request.session)
+        connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}")
+        existing_rules = self._existing_rules(database)
+        if table_pass.names is None:
+            script, data = loader.copy_in(table_pass.source, stored)
+            try:
+                connection.run(
+                    f"{loader.suspend_rules_sql([table_pass.source])}; {script}; {loader.resume_rules_sql()}", [data]
+                )
+            except (BadRequest, TooLarge):
+                report_damage(database, table_pass.source, stored)
+                raise
+        for number, sql in enumerate(self.request.statements):
+            run_ddl(database, number, sql, self.request.times)
+        if table_pass.names is not None:
+            times = loader.time_settings_sql(self.request.times)  # for new CHECKs, and the defaults of new columns
+            settings = set_sequences_sql(table_pass.sequences, self.seq_states)
+            script, data = self._copy_as_client(database, stored)
+            ((spared,),) = connection.rows(f"SELECT '{existing_rules}'::oid[] || ARRAY({_NOT_VALID})")
+            suspending = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{spared}')"
+            with _as_existing_rows():
+                connection.run("; ".join([times, suspending, settings, script]), [data])
+        leave(database, self.request.times)
+
+    def _copy_as_client(self, database: EmbeddedDatabase, stored: list[Row]) -> tuple[str, bytes]:
+        """New defaults and CHECKs need the client's search path. But values such as a REGCLASS need the default one."""
+        table_pass = self.table_pass
+        table = table_pass.source if table_pass.copies else table_pass.target
+        name = table_pass.target.sql_name
+        name = name if len(tokenize(name)) > 1 else f"public.{name}"
+        grant = f"GRANT INSERT ON {name} TO PUBLIC"  # its owner may have given that up
+        names_objects = loader.named_in(database.entries, table_pass.source, stored)
+        path = [it for it in database.context.search_path if it == "public" or database.entries.schema(it)]
+        if names_objects and path != ["public"] and "default" in identifiers_of(self.request):
+            feature = "a new default beside other changes, for rows that have a regclass or the like"
+            raise NotSupported(f"{feature}: set the search path to public, or use separate statements")
+        client = set_role_sql(database) if names_objects else enter_sql(database, self.request.times)
+        added = [column.missing_value for column in table.columns[len(table_pass.source.columns) :]]
+        filled = [row + added for row in stored]
+        return loader.copy_in(table, filled, name, table_pass.names, enter_sql=f"{grant}; {client}")
+
+    def _existing_rules(self, database: EmbeddedDatabase) -> str:
+        """Returns the rules that need no new check. A domain that the change names may be new to the rows, and a
+        constraint that is NOT VALID may become valid."""
+        mentioned = database.entries.mentioned(identifiers_of(self.request))
+        named = [each for each in mentioned if each.kind in (TYPE, DOMAIN)]
+        excluded = [each for each in database.with_dependencies(named) if each.kind == DOMAIN]
+        rules = f"SELECT unnest({loader.rules_sql([self.table_pass.source], excluded)})"
+        return database.connection.rows(f"SELECT ARRAY({rules} EXCEPT {_NOT_VALID})")[0][0]
+
+    def _load_conflicting_rows(self, database: EmbeddedDatabase) -> None:
+        """Only the unique indexes validate these rows."""
+        target = self.table_pass.target
+        script, data = loader.copy_in(target, rows.unpack(target, self.conflicting_rows), runs_code=True)
+        unique = "SELECT indexrelid FROM pg_index WHERE indisunique OR indisexclusion"
+        others = f"SELECT unnest({loader.rules_sql([target])}) EXCEPT {unique}"
+        ((ids,),) = database.connection.rows(f"SELECT ARRAY({others})")
+        prelude = f"CALL txstore_disable_fk_checks(); CALL txstore_suspend('{ids}'); SET CONSTRAINTS ALL IMMEDIATE"
+        database.connection.run(f"{prelude}; {script}", [data])
+
+    def _refuse_older_sequences(self, database: EmbeddedDatabase) -> None:
+        """The embedded database does not know which values an existing sequence has given out."""
+        used = "SELECT seqrelid::regclass FROM pg_sequence WHERE txstore_last_value(seqrelid) IS NOT NULL"
+        for (name,) in database.connection.rows(used):
+            if all(name != each.sql_name for each in self.table_pass.sequences):
+                raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
+
+    def _to_result(self, found: list[loader.FetchedRow], states: list[SequenceState | None]) -> GatherResult:
+        table_pass, context = self.table_pass, ReadContext(0, self.request.shards)
+        new_rows = TableDelta(table_pass.target, added=[each.row for each in found])
+        entries = [each.entries(table_pass.target, table_pass.indexes) for each in found]
+        changed = [new_rows] if table_pass.copies else []
+        for at, index in enumerate(table_pass.indexes):
+            added = [entry for each in entries if (entry := each[at]) is not None]
+            # A writer may have added the entry already.
+            changed.append(TableDelta(index, [] if table_pass.copies or table_pass.is_private else added, added))
+        checks = [check for template in table_pass.checks for check in changes.new_children(template, new_rows)]
+        dependent_reads = [
+            changes.with_same_keys(context, table_pass.target, each) for each in changed if _is_compared(each.table)
+        ]
+        return GatherResult(
+            steps=encoded_steps(context, changed), dependent_reads=dependent_reads, checks=checks, seq_states=states
+        )
+
+
+@contextmanager
+def _as_existing_rows() -> Iterator[None]:
+    """PostgreSQL takes the rows that are loaded after the DDL for new ones, and would say so."""
+    try:
+        yield
+    except ConstraintViolation as error:
+        if found := _NEW_ROW.fullmatch(error.info.message):
+            error.info.message = f"check constraint {found[2]} of relation {found[1]} is violated by some row"
+        elif found := _NEW_NULL.fullmatch(error.info.message):
+            error.info.message = f"{found[1]} contains null values"
+        raise
+
+
+def _is_compared(entry: TableDef) -> bool:
+    index = entry.detail
+    return isinstance(index, IndexDef) and index.is_unique and (index.timing != IMMEDIATE or not index.is_lossless)

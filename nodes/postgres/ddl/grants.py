@@ -1,0 +1,167 @@
+"""Supports the dry run of the statements that change owners and privileges, and reads their effects."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.grammar import syntax_of
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.catalog.privileges import OWNED_KINDS, as_json, database_sql, hand_over_sql
+from nodes.postgres.client.connection import quote_literal
+from nodes.postgres.session.context import enter, leave
+from nodes.sql.catalog import Catalog
+from nodes.sql.databases import all_databases, require_database
+from nodes.sql.ddl.introspection import PgObject
+from nodes.sql.ddl.planner import DdlPlan, DdlRequest, commit_of
+from nodes.sql.prepare import RESERVED_PREFIX
+from nodes.sql.privileges import PUBLIC_DROPPED, with_owner
+from nodes.sql.schema import SCHEMA, TableDef, quote
+from txstore.errors import BadRequest, NotSupported
+from txstore.protocol.lexer import name, tokenize
+from txstore.protocol.roles import ADMIN, Privileges
+
+_WITHOUT_ENTRIES = (["language"], ["parameter"], ["tablespace"], ["large", "object"], ["foreign"])
+_AFTER_A_TABLE = (["to"], ["from"], [","], ["."])
+_REVOKED_MEMBERS = "SELECT oid FROM pg_proc WHERE oid >= 16384 AND proowner = 10 AND proacl IS NOT NULL"
+_PUBLIC_ID = 2200
+_BEFORE_ROLES = ("to", "from", "authorization", "role", "user", "by")
+
+
+def _lexemes(sql: str) -> list[str]:
+    """Returns [] unless the statement changes only owners or privileges."""
+    found = [token.text for token in tokenize(sql) if token.text != ";"]
+    return found if syntax_of(sql, found).changes_privileges else []
+
+
+def _target(lexemes: list[str]) -> list[str]:
+    return lexemes[lexemes.index("on") + 1 :] if "on" in lexemes else []
+
+
+def unnamed_objects(statements: Sequence[str], entries: Catalog) -> set[str]:
+    """Returns identifiers for what the statements may change without naming it. The store's own tables stay."""
+    found = set[str]()
+    for lexemes in map(_lexemes, statements):
+        is_by_owner = lexemes[1:2] == ["owned"]
+        if is_by_owner or ("on", "all") in pairwise(lexemes):
+            for each in entries.by_name.values():
+                # The objects of another schema than public come with that schema.
+                is_needed = is_by_owner or all(it.kind != SCHEMA for it in (each, *entries.dependencies(each)))
+                if (
+                    is_needed
+                    and each.kind in OWNED_KINDS
+                    and not (each.job_id or each.name.startswith(RESERVED_PREFIX))
+                ):
+                    found |= {each.short_name, each.kind} if is_by_owner else {each.short_name}
+    return found
+
+
+def prepare(database: EmbeddedDatabase, sql: str) -> None:
+    """Call it before a statement's dry run. Raises NotSupported for effects that no entry would record."""
+    if not (lexemes := _lexemes(sql)):
+        return
+    target = _target(lexemes)
+    for kind in _WITHOUT_ENTRIES:
+        if target[: len(kind)] == kind and target[1:2] not in _AFTER_A_TABLE:
+            raise NotSupported(f"privileges ON {' '.join(kind).upper()}")
+    roles = lexemes[next((at for at, each in enumerate(lexemes) if each in _BEFORE_ROLES), 0) :]
+    if {"session_user", "txstore", "txstore_superuser"} & set(map(name, roles)):
+        raise NotSupported("SESSION_USER or an internal role as an owner or a grantee: name a user or a group")
+    if (lexemes[0] == "reassign" or syntax_of(sql, lexemes).changes_owner) and database.is_admin:
+        database.connection.run(f"CALL pg_catalog.txstore_let_own({quote_literal(name(lexemes[-1]))}, {ADMIN})")
+    if ("on", "all") in pairwise(lexemes):
+        _own_internal_objects(database)
+    elif target and any(
+        each.name.startswith(RESERVED_PREFIX) for each in database.entries.mentioned(set(map(name, target)))
+    ):
+        raise BadRequest("permission denied for the store's own tables", sqlstate="42501")
+
+
+def _own_internal_objects(database: EmbeddedDatabase) -> None:
+    """PostgreSQL would refuse ON ALL because of the store's own tables, or of a function that an extension must not
+    offer. So the role owns them until the rollback."""
+    owner = Privileges(database.context.role_id)
+    loaded = [database.entries.table(each.name) for each in database.objects().values()]
+    script = [hand_over_sql(each, owner, False) for each in loaded if each and each.name.startswith(RESERVED_PREFIX)]
+    for (id,) in database.connection.rows(_REVOKED_MEMBERS):
+        script.append(f"CALL txstore_set_privileges({id}, 'function', {as_json(owner)})")
+    database.connection.run("; ".join(script))
+
+
+def describe(database: EmbeddedDatabase, objects: dict[str, PgObject]) -> None:
+    """Sets their `privileges`. The store's own tables never get any, not even by default."""
+    owned = {id: it for id, it in objects.items() if it.kind in OWNED_KINDS and not it.name.startswith(RESERVED_PREFIX)}
+    values = ", ".join([f"({id}::oid, '{each.kind}')" for id, each in owned.items()])
+    query = f"SELECT pg_catalog.txstore_privileges(column1, column2) FROM (VALUES {values}) v"
+    for each, (text,) in zip(owned.values(), database.connection.rows(query) if owned else [], strict=True):
+        each.privileges = database.roles.effective(msgspec.json.decode(text, type=Privileges))
+
+
+def _read(database: EmbeddedDatabase, id: int, kind: str) -> Privileges:
+    ((text,),) = database.connection.rows(f"SELECT pg_catalog.txstore_privileges({id}, '{kind}')")
+    return database.roles.effective(msgspec.json.decode(text, type=Privileges))
+
+
+def changed_built_ins(database: EmbeddedDatabase, statements: Sequence[str]) -> list[TableDef]:
+    """Returns the new entries of the schema public and of databases, after the dry run. Raises NotSupported."""
+    if not (changes := list(filter(None, map(_lexemes, statements)))):
+        return []
+    has_public = bool(database.connection.rows(f"SELECT 1 FROM pg_namespace WHERE oid = '{_PUBLIC_ID}'"))
+    if not has_public and database.public_schema.script != PUBLIC_DROPPED:
+        raise NotSupported("DROP OWNED by the owner of the schema public: drop that schema first")
+    found = [(database.public_schema, _read(database, _PUBLIC_ID, "schema"))] if has_public else []
+    for entry in all_databases(database.entries.by_name.values()):
+        new = database.roles.effective(entry.privileges)
+        if entry.name == database.entries.database.name:
+            new = replace(new, defaults=_read(database, 0, "database").defaults)
+        for lexemes in [each for each in changes if each[1] == "owned"]:
+            new = _after_owned(database, lexemes, new)
+        found.append((entry, new))
+    return [replace(old, privileges=new) for old, new in found if new != database.roles.effective(old.privileges)]
+
+
+def _after_owned(database: EmbeddedDatabase, lexemes: list[str], old: Privileges) -> Privileges:
+    """Applies a DROP OWNED or a REASSIGN OWNED, which PostgreSQL has allowed, to a database."""
+    roles = [database.roles.named(name(each), database.context) for each in lexemes[3::2]]
+    if lexemes[0] == "reassign":
+        return with_owner(old, roles[-1]) if old.owner in roles[:-1] else old
+    gone = set(roles) - {old.owner}
+    return replace(old, acl=old.acl and tuple([it for it in old.acl if gone.isdisjoint((it.grantee, it.grantor))]))
+
+
+def is_on_database(sql: str) -> bool:
+    target = _target(_lexemes(sql))
+    return target[:1] == ["database"] and target[1:2] not in _AFTER_A_TABLE
+
+
+def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPlan:
+    """Plans a GRANT or a REVOKE. The embedded database stands in for each database that it names."""
+    if len(request.statements) > 1:
+        raise NotSupported("privileges ON DATABASE together with other statements: send them alone")
+    (sql,), connection, put = request.statements, database.connection, dict[str, TableDef]()
+    connection.describe(sql)  # this only checks the syntax
+    prepare(database, sql)
+    connection.warnings = []
+    tokens, lexemes = tokenize(sql), _lexemes(sql)
+    first, end = lexemes.index("on") + 2, lexemes.index("to" if lexemes[0] == "grant" else "from")
+    ((own_name,),) = connection.rows("SELECT pg_catalog.txstore_real_current_database()")
+    for entry in [require_database(database.entries.table, name(each)) for each in lexemes[first:end:2]]:
+        try:
+            connection.run(f"BEGIN; {database_sql(database.roles.effective(entry.privileges), is_trial=True)}")
+            enter(database, request.times)
+            connection.execute(f"{sql[: tokens[first].start]} {quote(own_name)} {sql[tokens[end].start :]}")
+            leave(database, request.times)
+            put[entry.name] = replace(entry, privileges=_read(database, 0, "database"))
+            for each in connection.warnings:
+                each["message"] = each["message"].replace(own_name, entry.short_name)
+        except BadRequest as error:
+            error.info.message = error.info.message.replace(f"database {own_name}", f"database {entry.short_name}")
+            raise
+        finally:
+            database.roll_back()
+    return DdlPlan(
+        commit_of(request, database.entries, list(put.values()), []), list(put), warnings=connection.warnings
+    )

@@ -1,0 +1,140 @@
+"""Refuses DDL after which an object could not be created again from its script, or would then mean something else.
+
+PostgreSQL never needs that. It prints some expressions in a form that it does not read, or reads with other operators,
+and it allows changes that an existing trigger or call would not have allowed. No embedded database could load or drop
+such an object, and no backup of it could be restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from graphlib import TopologicalSorter
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase, drop_keyword, may_check_domains
+from nodes.postgres.catalog.rewriting import script_with_calls
+from nodes.postgres.client.connection import quote_literal
+from nodes.postgres.loader import suspend_rules_sql
+from nodes.sql.ddl.diff import DryRun
+from nodes.sql.ddl.introspection import PgObject
+from nodes.sql.schema import DOMAIN, INDEX, ROUTINES, TABLE, TRIGGER, VIEW, quote
+from txstore.errors import BadRequest, ConstraintViolation, NotSupported, StoreError
+
+# After ALTER DOMAIN … DROP CONSTRAINT, PostgreSQL fails in a savepoint unless a write has flushed its invalidations.
+_EMPTY_WRITE = "DELETE FROM pg_catalog.txstore_loaded WHERE false"
+
+
+class _Trial(NamedTuple):
+    """The statements that create an object once more, and an expression for the id of that copy."""
+
+    script: str
+    id_sql: str
+
+
+def refuse_unloadable(database: EmbeddedDatabase, dry_run: DryRun) -> None:
+    """Tries each changed object that has expressions, and each one that depends on a changed object.
+
+    Call it within the dry run, once its objects are known to form no cycle. Raises NotSupported.
+    """
+    objects = {obj.name: obj for obj in dry_run.after.values()}
+    ids = {obj.name: id for id, obj in dry_run.after.items()}
+    concerned = {obj.name for id, obj in dry_run.after.items() if _is_redefined(dry_run.before.get(id), obj)}
+    for name in TopologicalSorter({name: obj.dependency_names for name, obj in objects.items()}).static_order():
+        obj = objects.get(name)
+        if obj is None or concerned.isdisjoint([name, *obj.dependency_names]):
+            continue
+        concerned.add(name)
+        if trial := _trial_of(obj, objects):
+            _run_trial(database, ids[name], obj, trial)
+
+
+@contextmanager
+def reading_printed_texts() -> Iterator[None]:
+    """Encloses the steps that already use such texts before the trials, so that they give the same refusal."""
+    try:
+        yield
+    except BadRequest as error:
+        if not error.info.sqlstate.startswith("42") or error.info.sqlstate == "42501":
+            raise
+        raise _unreadable("an index or a generated column", error) from None
+
+
+def _unreadable(subject: str, error: StoreError, example: str = "") -> NotSupported:
+    message = f"a change after which PostgreSQL cannot read its own text of {subject} ({error})"
+    return NotSupported(f"{message}: write that differently{example}")
+
+
+def _is_redefined(before: PgObject | None, after: PgObject) -> bool:
+    """Privileges do not count, so that nobody's object can hold off a REVOKE."""
+    return before is None or replace(before, privileges=after.privileges) != after
+
+
+def _trial_of(obj: PgObject, objects: dict[str, PgObject]) -> _Trial | None:
+    name = quote_literal(obj.sql_name)
+    if obj.kind == TABLE:
+        return _trial_of_table(obj)
+    if obj.kind == VIEW:
+        return _Trial(obj.script.replace("CREATE", "CREATE OR REPLACE", 1), f"{name}::regclass")
+    if obj.kind == INDEX and (obj.tree or obj.condition_tree):
+        table = objects[obj.dependency_names[0]]
+        return _Trial(f"CREATE INDEX ON {table.sql_name} {obj.using}", "(SELECT max(indexrelid) FROM pg_index)")
+    if obj.kind == TRIGGER:
+        return _Trial(f"DROP TRIGGER {obj.sql_name}; {obj.script}", "(SELECT max(oid) FROM pg_trigger)")
+    if obj.kind == DOMAIN:
+        return _Trial(f"DROP DOMAIN {obj.sql_name} CASCADE; {obj.script}", f"{name}::regtype")
+    if obj.kind in ROUTINES:
+        return _Trial(f"DROP {drop_keyword(obj.kind)} {obj.sql_name} CASCADE; {obj.script}", f"{name}::regprocedure")
+    return None
+
+
+def _trial_of_table(table: PgObject) -> _Trial | None:
+    """The copy has the table's name, which its expressions may use."""
+    name = f"{SCRATCH_SCHEMA}.{quote(table.short_name)}"
+    checks = [check.sql for check in table.checks if check.tree]
+    if table.query:
+        script = f"CREATE VIEW {name} AS {table.query}"
+    elif checks or any(column.tree for column in table.columns):
+        columns = [column.sql if column.tree else f"{quote(column.name)} {column.declared}" for column in table.columns]
+        script = f"CREATE TABLE {name} ({', '.join(columns + checks)})"
+    else:
+        return None
+    return _Trial(f"CREATE SCHEMA {SCRATCH_SCHEMA}; {script}", f"{quote_literal(name)}::regclass")
+
+
+def _run_trial(database: EmbeddedDatabase, id: str, obj: PgObject, trial: _Trial) -> None:
+    subject = f'the {obj.kind} "{obj.short_name}"'
+    database.count_dead_entries(1)
+    try:
+        is_same = _has_same_operators(database, id, trial)
+    except (BadRequest, ConstraintViolation) as error:
+        example = ", for example CYCLE without TO and DEFAULT" if " CYCLE " in trial.script else ""
+        raise _unreadable(subject, error, example) from None
+    if not is_same:
+        raise NotSupported(
+            f"a change after which the meaning of {subject} depends on the search path: use = instead of"
+            " IS DISTINCT FROM, NULLIF, CASE … WHEN or USING, or create the extension in the schema public"
+        )
+    database.connection.run("ROLLBACK TO trial; RELEASE trial")
+
+
+def _has_same_operators(database: EmbeddedDatabase, id: str, trial: _Trial) -> bool:
+    """Creates the copy after the savepoint `trial`, under the conditions of loading."""
+    statements = [
+        "SET LOCAL check_function_bodies = off",
+        f"SELECT txstore_operators({id})",
+        suspend_rules_sql([]) if may_check_domains(trial.script) else "",
+        script_with_calls(trial.script),
+        f"SELECT txstore_operators({trial.id_sql})",
+    ]
+    script = "; ".join(statements)
+    try:
+        original, copy = database.connection.run(f"{_EMPTY_WRITE}; SAVEPOINT trial; {script}")
+    except BadRequest as error:
+        if error.info.sqlstate != "42501":
+            raise
+        # Loading has all privileges. They are rarely missing here, and granting them changes many rows.
+        original, copy = database.connection.run(f"ROLLBACK TO trial; CALL txstore_reset_privileges(); {script}")
+    return original.get_value(0, 0) == copy.get_value(0, 0)

@@ -1,0 +1,606 @@
+"""Has PostgreSQL run a statement on gathered rows, and finds out what it changed (docs/architecture/8-sql.md).
+
+    BEGIN ── fill the tables ── the client's own text ── compare the tables with what they held ── ROLLBACK
+
+So an evaluation has no effect, and the gateway may repeat it with more rows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import nullcontext, suppress
+from itertools import chain
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Evaluator
+from nodes.core.limits import MAX_BYTES, is_overflow, overflow
+from nodes.postgres import loader
+from nodes.postgres.catalog import public_schema
+from nodes.postgres.catalog.bodies import written_body
+from nodes.postgres.catalog.database import SCRATCH_SCHEMA, EmbeddedDatabase
+from nodes.postgres.catalog.privileges import as_json
+from nodes.postgres.catalog.rewriting import may_read_relative_times, needs_soft_errors, time_parameter
+from nodes.postgres.client.connection import (
+    CHUNK_ROWS,
+    MAX_WARNINGS,
+    Cells,
+    PostgresLost,
+    Result,
+    quote_literal,
+    result_too_large,
+    size_of,
+)
+from nodes.postgres.client.temp_files import space
+from nodes.postgres.loader import report_damage
+from nodes.postgres.planning import permission_checks
+from nodes.postgres.planning.creation import refuse_other_sessions
+from nodes.postgres.session import effects
+from nodes.postgres.session.context import enter, enter_sql, leave, leave_sql
+from nodes.postgres.worker import process, with_database
+from nodes.sql import routines, text
+from nodes.sql.gather import changes, indexes, rows
+from nodes.sql.gather.changes import Deltas, TableDelta
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.gather.pages import SpoolCursor
+from nodes.sql.gather.reads import ReadContext, ReadPlan, Tuples, by_keys
+from nodes.sql.gather.rows import PackedRows, Row
+from nodes.sql.plan import GatherStatement, IndexedTable, Scan
+from nodes.sql.schema import NO_LAYER, ROUTINES, TEXT, CatalogLayer, SequenceState, TableDef, quote
+from nodes.sql.sequences import definition_of
+from nodes.sql.text import uses_name
+from nodes.sql.values import types
+from txstore.errors import BadRequest, ConstraintViolation, ErrorInfo, NotSupported, StoreError, TooLarge
+from txstore.protocol.effects import Effect
+from txstore.protocol.json_values import large_as_text
+from txstore.protocol.limits import MAX_ROW_BYTES
+from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column
+from txstore.protocol.requests import Result as StatementResult
+
+MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 50_000, 5 * MAX_ROW_BYTES // 2  # more changes go through external.py
+SPOOL_ROWS, SPOOL_BYTES = 20_000, 4 << 20  # of a page of a spooled result
+MAX_UNSPOOLED_CELLS = 1_000_000  # a session decodes a page in one step of the event loop
+ROW_CELLS = 4  # a row by itself costs as much as this many
+_BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)
+_UNTOUCHED = " WHERE xmax = '0'"  # finds the rows that nothing has locked or changed
+
+
+class GatherResult(msgspec.Struct, array_like=True):
+    """Holds what an evaluation found.
+
+    `result` is an encoded Result. `steps` are encoded Parts that write the changes. They, or the `error`, are right
+    unless the `dependent_reads` find new rows. `checks` follow the writes. `seq_states` has the state of each
+    sequence, even after an error. With `is_stale`, the catalog has changed since the statement was planned. With
+    SKIP LOCKED, `locked` has the number of rows that PostgreSQL has locked in each table, and a read to lock them.
+    """
+
+    result: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"\xc0"))
+    row_count: int = 0
+    steps: list[msgspec.Raw] = []
+    dependent_reads: list[ReadPlan] = []
+    checks: list[ConstraintCheck] = []
+    seq_states: list[SequenceState | None] = []
+    error: ErrorInfo | None = None
+    is_stale: bool = False
+    locked: dict[int, tuple[int, ReadPlan]] = {}
+    is_converted: bool = False  # a pass has copied rows, and changed their values
+    spooled_pages: int = 0  # that follow the `result`, or that were written before the `error`
+    change_files: list[str] = []  # each has a GatherResult with further `steps` and `checks`
+    needed_tables: set[int] = set()  # the ids of tables for which there would be too many `dependent_reads`
+    locked_files: list[str] = []  # each has ChosenRows, in place of `locked`
+    touched: dict[int, bytes] = {}  # the packed rows that it has changed or locked; all, for a table that is missing
+    effects: list[Effect] = []
+
+
+class EvaluateGathered(msgspec.Struct, array_like=True, tag="gathered"):
+    """Runs a statement on the `rows` of its tables. `seq_states` has the state of each of its sequences.
+
+    `seed` is different for each statement, and makes its hidden keys. The result continues the
+    encoded Result `prior_result`, if there is one. `catalog_ts` is as in `with_database`. If it `is_dry_run`, nothing
+    is to be written. With `explains`, the result is PostgreSQL's account of the run. `as_text` is
+    as in `Statement`.
+    """
+
+    result_type: ClassVar[Any] = GatherResult
+
+    context: ReadContext
+    gathered: GatherStatement
+    columns: tuple[Column, ...]
+    rows: list[PackedRows]
+    seq_states: list[SequenceState]
+    seed: bytes
+    prior_result: bytes = b""
+    as_json: bool = False
+    is_dry_run: bool = False
+    explains: bool = False
+    catalog_ts: int = 0
+    as_text: bool = False
+    user: int = 0
+    scanned: list[int] = []  # how many of each table's `rows` the scans have found; the later ones are locked already
+    spool: SpoolCursor | None = None  # where the rest of a large result may go
+    marked_tables: list[int] = []  # asks for their `GatherResult.touched`
+    layer: CatalogLayer = NO_LAYER
+    earlier_effects: list[Effect] = []
+    explain_format: str = "text"
+    random_key: bytes = b""  # is secret, and makes the random values of all runs
+
+    def run(self, evaluator: Evaluator) -> GatherResult:
+        plan = self.gathered.plan  # only the database for tools has stable ids, and the bodies as they were written
+        is_for_tools = plan.reads_catalogs and (self.as_text or uses_name(plan.sql, _BODY_COLUMNS))
+        session = self.gathered.session
+        with process.in_database_of(self.user, session, self.layer) if is_for_tools else nullcontext():
+            return with_database(
+                evaluator,
+                self.catalog_ts,
+                lambda database: Evaluation(database, self).run(),
+                self.layer,
+                self.gathered.plan.context,
+            )
+
+
+class Evaluation:
+    """Evaluates once, in memory. external.py and table_cache.py replace some of its steps."""
+
+    chunk_rows = CHUNK_ROWS
+
+    def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
+        self._database, self._work, self._plan = database, work, work.gathered.plan
+        self._written = [] if work.is_dry_run else [self._plan.tables[at] for at in self._plan.written]
+        self._rows = [
+            rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
+        ]
+        self._identifiers = text.identifiers_in(self._plan.sql)
+        self._spooled_pages = 0
+        self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
+
+    def run(self) -> GatherResult:
+        database, plan = self._database, self._plan
+        entries = [database.entries.table(name) for name, _, _ in self._work.gathered.entries]
+        if [(each.name, each.id, each.version) for each in entries if each] != self._work.gathered.entries:
+            return GatherResult(is_stale=True)
+        if any(map(database.entries.table, self._work.gathered.absent)):
+            return GatherResult(is_stale=True)
+        keys = [database.entries.by_name[each.key.name] for each in plan.references if each.detail.has_action]
+        self._load([*filter(None, entries), *keys, *database.referenced(self._identifiers)])
+        database.refuse_broken([*filter(None, entries), *keys])
+        filled = {
+            each.table.sql_name: len(table_rows) for each, table_rows in zip(plan.tables, self._rows, strict=True)
+        }
+        before: list[Result] | None = None  # until the tables are filled, the sequences have an earlier task's states
+        refuse_other_sessions([each.table for each in plan.tables], plan.context)
+        database.count_dead_entries(sum([loader.changes_catalog(each.table) for each in plan.tables]))
+        database.connection.effects.clear()
+        try:
+            before = self._fill()
+            found = self._execute(before)
+        except PostgresLost:
+            raise
+        except StoreError as error:
+            error.info.detail.pop("position", None)
+            lock_calls, lock_needed = effects.of_failure(database.connection)
+            found = GatherResult(error=(lock_needed or error).info, effects=lock_calls)
+        finally:
+            for stored in (plan.tables[at] for at in plan.written):
+                filled[stored.table.sql_name] += self._added
+            self._roll_back(filled)
+        found.spooled_pages = self._spooled_pages
+        if plan.sequences and before is not None and database.connection.is_open:
+            found.seq_states = read_sequences(database, [sequence for sequence, _ in plan.sequences])
+            found.effects += effects.of_sequences(database.connection, plan, found.seq_states)
+        if found.error is not None and plan.resolves_conflicts and self._written and database.connection.is_open:
+            self._find_conflicts(found, filled)
+        return found
+
+    def _load(self, entries: list[TableDef]) -> None:
+        self._database.load(entries)
+        self._refuse_broken_parts()
+
+    def _refuse_broken_parts(self) -> None:
+        for at in self._plan.written if self._database.broken else ():
+            self._database.refuse_broken(self._database.entries.parts(self._plan.tables[at].table))
+
+    def _roll_back(self, filled: dict[str, int]) -> None:
+        self._database.roll_back(filled)
+
+    def _find_conflicts(self, found: GatherResult, filled: dict[str, int]) -> None:
+        if found.error is not None and not is_overflow(found.error):
+            with suppress(BadRequest, ConstraintViolation):
+                found.dependent_reads = self._conflict_reads(filled)
+
+    def _conflict_reads(self, filled: dict[str, int]) -> list[ReadPlan]:
+        """A row that has caused an error might not have been inserted, had PostgreSQL seen the row that it conflicts
+        with. So the statement runs once more, only to list the rows that it wants to insert."""
+        connection, found = self._database.connection, list[ReadPlan]()
+        try:
+            self._fill()
+            leave(self._database, self._plan.times)
+            for at, each in enumerate(self._written):
+                connection.run(f"CALL txstore_divert({quote_literal(each.table.sql_name)}, '{SCRATCH_SCHEMA}{at}')")
+            enter(self._database, self._plan.times)
+            connection.execute(self._plan.sql, self._params(), MAX_BYTES)
+            leave(self._database, self._plan.times)
+            for at, each in enumerate(self._written):
+                table = msgspec.structs.replace(
+                    each.table, sql_name=f"{SCRATCH_SCHEMA}{at}.{quote(each.table.short_name)}"
+                )
+                (result,) = connection.run(f"{loader.select_all_sql(table, each.indexes)} LIMIT {MAX_CHANGED_ROWS}")
+                if result.ntuples >= MAX_CHANGED_ROWS:
+                    raise _too_many_changes()
+                candidates = loader.parse_rows(result, table, each.indexes, set())
+                if table.has_hidden_key:
+                    loader.assign_hidden_keys(table, candidates, self._work.seed)
+                candidates = [new for new in candidates if None not in rows.key_of(table, new.row)]
+                found += changes.conflict_reads(self._work.context, self._plan, each, as_changes(each, [], candidates))
+        finally:
+            self._database.roll_back(filled)
+            self._database.roll_back()
+        return found
+
+    def _params(self) -> list[str | None]:
+        values = zip(self._plan.parameters, self._work.gathered.values, strict=False)
+        return [
+            None if value is None else time_parameter(self._database.connection, type, types.printer(type)(value))
+            for type, value in values
+        ]
+
+    def _execute(self, before: list[Result]) -> GatherResult:
+        work = self._work
+        free = self._unlocked()
+        tracked = work.marked_tables
+        filled = self._select_all(tracked, "")
+        options = "COSTS OFF" if work.explain_format == "text" else "FORMAT JSON"
+        sql = f"EXPLAIN (ANALYZE, BUFFERS OFF, {options}) {self._plan.sql}" if work.explains else self._plan.sql
+        found = self._result(sql)
+        found.effects = effects.reported(self._database.connection, self._plan)
+        self._add_locked(found, free)
+        if tracked:
+            found.touched = self._touched(tracked, filled)
+        if self._written:
+            leave(self._database, self._plan.times)
+            self._add_changes(found, before)
+        return found
+
+    def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
+        context, changed = self._work.context, self._changes(before)
+        found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
+        found.checks = changes.checks(context, self._plan, changed)
+        found.steps = encoded_steps(context, list(changed.values()))
+
+    def _unlocked(self) -> list[Result]:
+        """Returns the rows that nothing has locked or changed, for each scan with SKIP LOCKED."""
+        return self._select_all([each.table for each in self._plan.skip_locked_scans], _UNTOUCHED)
+
+    def _select_all(self, tables: list[int], where: str) -> list[Result]:
+        if not tables:
+            return []
+        script = [leave_sql(self._database, self._plan.times)]
+        script += [loader.select_all_sql(self._plan.tables[at].table, []) + where for at in tables]
+        return self._database.connection.run("; ".join([*script, enter_sql(self._database, self._plan.times)]))
+
+    def _touched(self, tables: list[int], filled: list[Result]) -> dict[int, bytes]:
+        found = {}
+        for at, before, after in zip(tables, filled, self._select_all(tables, _UNTOUCHED), strict=True):
+            table = self._plan.tables[at].table
+            marked = loader.parse_rows(before, table, [], loader.ctids_in(after))
+            if table.has_hidden_key:
+                loader.restore_hidden_keys(table, marked, self._rows[at])
+            keys = {rows.key_of(table, each.row) for each in marked}
+            touched = [row for row in self._rows[at] if rows.key_of(table, row) in keys]
+            if len(touched) == len(keys):  # a key that PostgreSQL spells differently must not spare its row the lock
+                found[at] = rows.pack(touched)
+        return found
+
+    def _add_locked(self, found: GatherResult, free: list[Result]) -> None:
+        for scan, before, after in zip(self._plan.skip_locked_scans, free, self._unlocked(), strict=True):
+            table = self._plan.tables[scan.table].table
+            locked = loader.parse_rows(before, table, [], loader.ctids_in(after))
+            if table.has_hidden_key:
+                loader.restore_hidden_keys(table, locked, self._rows[scan.table])
+            peeked = rows.unpack(table, self._work.rows[scan.table][: self._work.scanned[scan.table]])
+            chosen = {rows.key_of(table, each.row) for each in locked}
+            keys = [key for row in peeked if (key := rows.key_of(table, row)) in chosen]
+            found.locked[scan.table] = len(keys), self._locking_read(scan, keys)
+
+    def _locking_read(self, scan: Scan, keys: Tuples) -> ReadPlan:
+        table = self._plan.tables[scan.table].table
+        context = msgspec.structs.replace(
+            self._work.context, writes=scan.writes, wait=scan.wait, row_mode=scan.row_mode
+        )
+        return ReadPlan(context, table, by_keys(context, table, keys), "by key")
+
+    def _fill(self) -> list[Result]:
+        """Returns the rows of the tables that may be written. Suspending their rules takes milliseconds, so it waits
+        until one of them has refused a stored row."""
+        entries = self._database.entries
+        runs_code = any(routines.is_checked_by_routine(entries, each.table) for each in self._plan.tables)
+        if not runs_code:
+            try:
+                return self._try_to_fill(suspends=False)
+            except (BadRequest, ConstraintViolation, NotSupported, TooLarge):
+                if not self._database.connection.is_open:
+                    raise
+        self._database.roll_back()
+        for at, stored in enumerate(self._plan.tables):
+            for batch in self._batches(at):
+                self._database.load(loader.named_in(self._database.entries, stored.table, batch))
+        try:
+            return self._try_to_fill(suspends=True)
+        except (BadRequest, TooLarge):
+            for at, stored in enumerate(self._plan.tables if self._database.connection.is_open else ()):
+                for batch in self._batches(at):
+                    with suppress(ConstraintViolation):  # a projection has left out a column that is NOT NULL
+                        report_damage(self._database, stored.table, batch)
+            raise
+
+    def _batches(self, at: int) -> Iterator[list[Row]]:
+        if self._rows[at]:
+            yield self._rows[at]
+
+    def _try_to_fill(self, suspends: bool) -> list[Result]:
+        plan = self._plan
+        fills = [
+            loader.copy_in(
+                each.table, table_rows, runs_code=routines.has_index_with_code(self._database.entries, each.table)
+            )
+            for each, table_rows in zip(plan.tables, self._rows, strict=True)
+            if table_rows
+        ]
+        script = [self._begin_sql()]
+        script += [loader.suspend_rules_sql(each.table for each in plan.tables)] if suspends else []
+        copies = [statement for statement, _ in fills]
+        filled = [each.table for each, table_rows in zip(plan.tables, self._rows, strict=True) if table_rows]
+        script += copies if suspends else loader.without_triggers(self._database, filled, copies)
+        script += [loader.select_all_sql(each.table, each.indexes) for each in self._written]
+        script += [self._resume_sql() if suspends else "", self._session_sql()]
+        return self._database.connection.run("; ".join(script), [data for _, data in fills])
+
+    def _begin_sql(self) -> str:
+        staged = self._database.staged_indexes_sql(each.table for each in self._written)
+        return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}"
+
+    def _resume_sql(self, skipped: str = "'{}'") -> str:
+        plan, written = self._plan, [self._plan.tables[at].table for at in self._plan.written]
+        return loader.resume_rules_sql(written, plan.resolves_conflicts, skipped)
+
+    def _session_sql(self) -> str:
+        plan, work = self._plan, self._work
+        session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
+        script = [loader.set_clock_sql(work.gathered.values[-1], session, work.gathered.statement_us)]
+        script += [effects.begin_sql(work.is_dry_run)]
+        script += [self._random_sql(), self._bodies_sql(), self._time_input_sql()]
+        if not self._database.connection.database and self._may_read_catalogs():
+            self._database.count_dead_entries(1 + len(plan.tables))
+            script += ["CALL txstore_hide_sizes()"]
+        script += (
+            [set_sequences_sql([sequence for sequence, _ in plan.sequences], work.seq_states)] if plan.sequences else []
+        )
+        script += ["CALL txstore_show_temporary()"] if plan.reads_catalogs and not plan.sequences else []
+        if plan.context.temp_schema and plan.runs_code:
+            script += [f"CALL txstore_search_temp_schema({quote_literal(plan.context.temp_schema)})"]
+        script += [] if plan.tables else [public_schema.hiding_sql(self._database)]
+        # A nested loop could run the LIMIT again for each outer row, and get other rows each time.
+        script += ["SET LOCAL enable_nestloop = off"] if plan.skip_locked_scans else []
+        script += [loader.avoid_indexes_sql(self._database.entries, [each.table for each in plan.tables])]
+        return "; ".join([*script, enter_sql(self._database, plan.times)])
+
+    def _used_entries(self) -> list[TableDef]:
+        return [self._database.entries.by_name[name] for name, _, _ in self._work.gathered.entries]
+
+    def _may_read_catalogs(self) -> bool:
+        return self._database.reads_catalogs(self._identifiers, self._used_entries())
+
+    def _random_sql(self) -> str:
+        """The results of random() give its seed away, so that comes from another part of the key."""
+        key = self._work.random_key
+        seed = f"SET seed = {int.from_bytes(key[:8]) / 2**64}"
+        may_repeat = self._plan.runs_code or self._plan.resolves_conflicts or self._plan.has_effects
+        return f"{seed}; CALL txstore_set_random_key('\\x{key[8:].hex()}')" if may_repeat else seed
+
+    def _bodies_sql(self) -> str:
+        """Shows a query the bodies of routines as they were written."""
+        database = self._database
+        if not database.entries.has_code or not any(uses_name(sql, _BODY_COLUMNS) for sql in self._texts()):
+            return ""
+        entries = {id: database.entry_of(id) for id, obj in database.objects().items() if obj.kind in ROUTINES}
+        bodies = {id: body for id, entry in entries.items() if entry and (body := written_body(entry.script))}
+        if bodies and self._plan.runs_code:
+            raise NotSupported("prosrc or routine_definition in or beside code: use pg_get_functiondef")
+        database.count_dead_entries(len(bodies))
+        return "" if database.connection.database else f"CALL txstore_show_bodies({as_json(bodies)})"
+
+    def _time_input_sql(self) -> str:
+        plan = self._plan
+        parameters = (value.encode() for value in self._work.gathered.values if isinstance(value, str))
+        data = chain(parameters, *self._work.rows)
+        if not may_read_relative_times(self._texts(), data, plan.runs_code):
+            return ""
+        if not all(map(types.is_built_in, plan.parameters)):  # `time_parameter` needs the built-in functions for these
+            return ""
+        reached = self._database.with_named(self._database.named(self._identifiers) + self._used_entries())
+        if any(map(needs_soft_errors, [*self._texts(), *[entry.script for entry in reached]])):
+            return ""
+        self._database.count_dead_entries(1)
+        return "CALL txstore_replace_time_input()"
+
+    def _texts(self) -> list[str]:
+        """Returns the statement, and all code that it may run."""
+        return [self._plan.sql]
+
+    def _result(self, sql: str) -> GatherResult:
+        """Runs the statement, and returns the first page of its result. The others go to files."""
+        connection, spool = self._database.connection, self._work.spool
+        pages = self._pages(sql)
+        first, has_more = next(pages)
+        for number, (page, is_followed) in enumerate(pages, 1):
+            self._spooled_pages = number
+            assert spool is not None, "only a spooled result has several pages"
+            try:
+                encoded = self._encode(page, len(page), number + 1 if is_followed else 0).result
+                space.write(msgspec.structs.replace(spool, page=number).file, bytes(encoded))
+            except BaseException:
+                connection.close()
+                raise
+        count = len(first) if has_more and not self._plan.written else connection.row_count
+        found = self._encode(first, count, int(has_more))
+        found.row_count += connection.row_count - count
+        return found
+
+    def _pages(self, sql: str) -> Iterator[tuple[Cells, bool]]:
+        """Yields each page, and whether another one follows."""
+        connection, is_spooled = self._database.connection, self._work.spool is not None
+        page: Cells = []
+        total = 0
+        for row in chain.from_iterable(connection.stream(sql, self._params(), self.chunk_rows)):
+            size = size_of(row)
+            if is_spooled and page and (len(page) >= SPOOL_ROWS or total + size > SPOOL_BYTES):
+                yield page, True
+                page, total = [], 0
+            page.append(row)
+            total += size
+            if total > MAX_BYTES:
+                connection.close()
+                raise self._too_large()
+        yield page, False
+
+    @property
+    def _could_spool(self) -> bool:
+        return self._work.gathered.may_spool and self._work.spool is None
+
+    def _too_large(self) -> TooLarge:
+        return overflow(str(result_too_large())) if self._could_spool else result_too_large()
+
+    def _encode(self, returned: Cells, count: int, next_page: int) -> GatherResult:
+        work = self._work
+        kinds = [TEXT] if work.explains else [TEXT if work.as_text else column.type for column in work.columns]
+        parsers = [types.result_parser(kind) for kind in kinds]
+        result = (
+            msgspec.msgpack.decode(work.prior_result, type=StatementResult)
+            if work.prior_result
+            else StatementResult(list(work.columns))
+        )
+        result.rows += [
+            [None if cell is None else parse(cell.decode()) for parse, cell in zip(parsers, row, strict=True)]
+            for row in returned
+        ]
+        result.row_count += count
+        if self._could_spool and len(result.rows) * (ROW_CELLS + len(kinds)) > MAX_UNSPOOLED_CELLS:
+            raise self._too_large()
+        if self._plan.reads_catalogs:
+            result.notices = [_left_out_notice(self._database, name) for name in self._database.broken][:MAX_WARNINGS]
+        if work.spool is not None and next_page:
+            result.next = SPOOLED + msgspec.msgpack.encode(msgspec.structs.replace(work.spool, page=next_page))
+        encoded = msgspec.msgpack.encode(large_as_text(result) if work.as_json else result)
+        if len(encoded) > 2 * MAX_BYTES or (work.prior_result and len(encoded) > MAX_BYTES):
+            raise self._too_large()
+        return GatherResult(msgspec.Raw(encoded), result.row_count)
+
+    def _changes(self, before: list[Result]) -> Deltas:
+        connection = self._database.connection
+        sizes = " + ".join(  # a bare `t` would mean a column of that name
+            f"(SELECT coalesce(sum(octet_length(ROW(t.*)::text)), 0) FROM {each.table.sql_name} AS t)"
+            for each in self._written
+        )
+        limit = MAX_CHANGED_ROWS + max(map(len, self._rows))
+        guard = f"WHERE (SELECT {sizes}) <= {MAX_CHANGED_BYTES}"
+        queries = [f"{loader.select_all_sql(each.table, each.indexes)} {guard} LIMIT {limit}" for each in self._written]
+        with loader.refusing_virtual_errors([each.table for each in self._written]):
+            after = connection.run("; ".join(queries))
+        size = 0 if any(each.ntuples for each in after) else int(connection.rows(f"SELECT {sizes}")[0][0])
+        if size > MAX_CHANGED_BYTES or any(each.ntuples >= limit for each in after):
+            raise _too_many_changes()
+        found: Deltas = {}
+        self._added = 0
+        for at, stored, old, new in zip(self._plan.written, self._written, before, after, strict=False):
+            found |= self._compare(stored, self._rows[at], old, new, self._work.seed)
+        return found
+
+    def _compare(
+        self, stored: IndexedTable, gathered: list[Row], before: Result, after: Result, key_prefix: bytes
+    ) -> Deltas:
+        """A changed row has another place in its table."""
+        table = stored.table
+        removed = loader.parse_rows(before, table, stored.indexes, loader.ctids_in(after))
+        added = loader.parse_rows(after, table, stored.indexes, loader.ctids_in(before))
+        self._added += len(added)
+        entries, new = self._database.entries, [each.row for each in added]
+        loader.refuse_new_names(entries, table, new, loader.named_in(entries, table, gathered))
+        loader.refuse_unreadable(self._database.connection, table)
+        if table.has_hidden_key:
+            loader.restore_hidden_keys(table, removed, gathered)
+            loader.assign_hidden_keys(table, added, key_prefix)
+            loader.keep_hidden_keys(self._database.connection, table, removed, added)
+        deltas = as_changes(stored, removed, added)
+        if not self._database.is_admin:
+            permission_checks.refuse_unauthorized(self._database, self._acting_roles(), deltas[table.id])
+        return deltas
+
+    def _acting_roles(self) -> set[int]:
+        return permission_checks.acting_roles(self._database, self._plan, self._used_entries())
+
+
+def _left_out_notice(database: EmbeddedDatabase, name: str) -> dict[str, str]:
+    message = f"{database.describe_broken(name)}, so the catalogs and dumps leave it out"
+    return {"severity": "WARNING", "sqlstate": LEFT_OUT, "message": message}
+
+
+def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: list[loader.FetchedRow]) -> Deltas:
+    table = stored.table
+    found = {table.id: TableDelta(table, [each.row for each in removed], [each.row for each in added])}
+    if not stored.indexes:
+        return found
+    old, new = ([each.entries(table, stored.indexes) for each in group] for group in (removed, added))
+    for at, index in enumerate(stored.indexes):
+        deleted, inserted = (
+            [tuple(entry) for each in group if (entry := each[at]) is not None] for group in (old, new)
+        )
+        same, detail = set(deleted) & set(inserted), indexes.detail_of(index)
+        # A new value with the same hash must still be checked for conflicts.
+        if detail.is_unique and not detail.is_lossless:
+            old_values, new_values = (
+                {
+                    (tuple(entries[at] or ()), *[each.row[c] for c in detail.columns])
+                    for each, entries in zip(*side, strict=True)
+                }
+                for side in ((removed, old), (added, new))
+            )
+            same -= {each[0] for each in new_values - old_values}  # code may write a row several times
+        gone, fresh = ([list(each) for each in group if each not in same] for group in (deleted, inserted))
+        found[index.id] = TableDelta(index, gone, fresh)
+    return found
+
+
+def encoded_steps(context: ReadContext, changed: list[TableDelta]) -> list[msgspec.Raw]:
+    """The gateway decodes one step at a time, so that its event loop is never busy for long."""
+    steps = [msgspec.msgpack.encode(step) for step in changes.steps(context, changed)]
+    if sum(map(len, steps)) > MAX_CHANGED_BYTES:
+        raise _too_many_changes()
+    return [msgspec.Raw(step) for step in steps]
+
+
+def _too_many_changes() -> TooLarge:
+    message = f"this statement may change {MAX_CHANGED_ROWS} rows or {MAX_CHANGED_BYTES >> 20} MiB at once"
+    return overflow(f"{message}; it had no effect. Split it into several statements")
+
+
+def set_sequences_sql(sequences: list[TableDef], states: list[SequenceState]) -> str:
+    """Returns the statements that give the sequences these states, and mark all sequences as unused."""
+    script = []
+    for sequence, state in zip(sequences, states, strict=True):
+        definition = definition_of(sequence)
+        # Version 0.3.0 did not check new limits.
+        clamped = min(max(state.last_value, definition.min_value), definition.max_value)
+        script.append(f"SELECT setval({quote_literal(sequence.sql_name)}, {clamped}, {state.is_called})")
+    return "; ".join([*script, "DISCARD SEQUENCES"])
+
+
+def read_sequences(database: EmbeddedDatabase, sequences: list[TableDef]) -> list[SequenceState | None]:
+    """Returns the state of each sequence, or None if it is called and has been unused since its `set_sequences_sql`."""
+    state = "SELECT CASE WHEN is_called THEN txstore_last_value({0}) ELSE last_value END, is_called"
+    state += " FROM pg_get_sequence_data({0})"
+    query = " UNION ALL ".join(state.format(quote_literal(each.sql_name)) for each in sequences)
+    return [
+        SequenceState(int(last), is_called == "t") if last else None
+        for last, is_called in database.connection.rows(query)
+    ]

@@ -1,0 +1,50 @@
+"""Has PostgreSQL check a deferrable exclusion constraint. Every other one is checked by the statement's evaluation."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar
+
+import msgspec
+
+from nodes.core.engine import Evaluator
+from nodes.postgres import loader
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.worker import with_database
+from nodes.sql.gather import rows
+from nodes.sql.gather.constraints import ConstraintCheck
+from nodes.sql.schema import CatalogLayer
+from txstore.errors import ConstraintViolation
+from txstore.protocol.requests import StatementContext
+
+
+class CheckExclusion(msgspec.Struct, array_like=True, tag="exclusion"):
+    """Raises ConstraintViolation if two of the rows that the `check` has found conflict. Returns False if the
+    constraint has changed, which means that the transaction has lost its locks."""
+
+    result_type: ClassVar[Any] = bool
+
+    check: ConstraintCheck
+    layer: CatalogLayer
+
+    def run(self, evaluator: Evaluator) -> bool:
+        return with_database(evaluator, 0, self._compare, self.layer, StatementContext(database=self.check.database))
+
+    def _compare(self, database: EmbeddedDatabase) -> bool:
+        table, index = self.check.child.table, self.check.constraint
+        current = database.entries.by_id.get(table.id)
+        if current is None or current.version != table.version:
+            return False
+        database.load([current])
+        found = rows.unpack(table, self.check.found)
+        copy, data = loader.copy_in(table, found)
+        try:
+            fill = f"BEGIN; {loader.suspend_rules_sql([table])}; {copy}"
+            database.connection.run(f"{fill}; REINDEX INDEX {index.sql_name}", [data])
+        except ConstraintViolation as error:
+            error.info.message = f'conflicting key value violates exclusion constraint "{index.short_name}"'
+            error.info.detail.pop("more", None)  # the user may lack the right to read these values
+            raise
+        finally:
+            database.roll_back({table.sql_name: len(found)})
+            database.roll_back()
+        return True

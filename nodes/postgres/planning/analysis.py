@@ -1,0 +1,592 @@
+"""Has PostgreSQL analyse a text, and makes its plan from the typed trees that PostgreSQL prints.
+
+It refuses statements that depend on where and how PostgreSQL stores rows, because they are there only briefly.
+It reads the typed tree, which includes views and defaults. setup/ takes care of the functions about the server.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from nodes.postgres.catalog.bodies import adapted_block
+from nodes.postgres.catalog.broken import naming_broken
+from nodes.postgres.catalog.database import EmbeddedDatabase, type_id
+from nodes.postgres.catalog.rewriting import (
+    date_parameters,
+    mentions_keywords,
+    time_literals,
+    with_calls,
+    with_type_names,
+)
+from nodes.postgres.client.connection import FIRST_USER_ID, Result, quote_literal
+from nodes.postgres.loader import set_clock_sql, time_settings_sql
+from nodes.postgres.planning import permission_checks
+from nodes.postgres.planning.creation import context_of_block, read_creation, refuse_other_sessions, with_temp_schema
+from nodes.postgres.session import effects
+from nodes.postgres.session.context import enter_sql, set_role_sql
+from nodes.sql import routines, text, tree
+from nodes.sql.bound.planner import BoundPlanner, IndexedColumns
+from nodes.sql.catalog import Catalog, closure
+from nodes.sql.gather.planner import DELETE, INSERT, UPDATE, GatherPlanner, certain_draws, uses_index, without_ddl
+from nodes.sql.gather.scans import scan_by_keys
+from nodes.sql.normalize import normalized
+from nodes.sql.outline import outline
+from nodes.sql.plan import BLOCK, CALL, RESTORE, GatherPlan, IndexedTable, InsertPlan, Plan, SearchPlan
+from nodes.sql.prepare import PlanKey
+from nodes.sql.pushdown.expressions import Scope, Untranslatable
+from nodes.sql.pushdown.planner import KINDS, RELATION, is_checked_by_postgres, may_exceed_page, plan_pushdown
+from nodes.sql.schema import (
+    BYTEA,
+    CATALOG_TABLE,
+    COLLATION,
+    DOMAIN,
+    EXTENSION,
+    SEARCH_CONFIGURATION,
+    SEQUENCE,
+    TABLE,
+    TRIGGER,
+    TYPE,
+    VIEW,
+    ForeignKeyDef,
+    IndexDef,
+    MaterializedViewDef,
+    TableDef,
+)
+from nodes.sql.tree import Node
+from nodes.sql.values.types import is_built_in
+from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
+from txstore.protocol.classifier import DDL
+from txstore.protocol.lexer import tokenize
+from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
+from txstore.protocol.versions import RESTORE_ROWS
+
+TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and this much more for each character
+
+# The plan shows every condition at a plain scan, because the embedded database's indexes are not those of the shards.
+_SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin", "memoize", "incremental_sort")
+_PLAIN_PLAN = "".join(f"SET LOCAL enable_{name} = off; " for name in _SWITCHES)
+_PRINTING = "BEGIN; {}; SET LOCAL client_min_messages = log; {}SET LOCAL debug_print_{} = on"
+_AUXILIARY_FIELDS = ("funcid", "opno", "consttype", "paramtype", "resulttype", "collOid")
+_ANALYZED_WRITE = "EXPLAIN ANALYZE of a write, because EXPLAIN changes nothing: leave out ANALYZE"
+_CALLS = ("FUNCEXPR", "AGGREF", "WINDOWFUNC", "COERCEVIAIO", "RELABELTYPE")  # a cast may be written as a call
+_CODE_KINDS = {"DOSTMT": BLOCK, "CALLSTMT": CALL}
+# DO and CALL keep their texts in a form that tree.py cannot parse.
+_RAW_NODES = re.compile(
+    r"\A(\(\{QUERY[^{]*\{(?:DO|CALL)STMT)\s.*?(?<!\\)[)}](\}\s:resultRelation\s|\s:funcexpr\s)", re.S
+)
+_EXPLAIN = "EXPLAIN (GENERIC_PLAN, COSTS OFF) "
+_WITH_DATES: tuple[str, ...] = ("DATE", "TIMESTAMP", "TSRANGE", "TSMULTIRANGE", "TSTZ")  # so begin the types' names
+# Lists the columns of each index, and whether it may refuse a value for another reason than its length.
+_INDEXED = """SELECT txstore_indexed(i), NOT indimmediate OR indexprs IS NOT NULL OR indpred IS NOT NULL
+    OR amname NOT IN ('btree', 'hash') AND txstore_index_validates(i)
+FROM pg_index AS i JOIN pg_class AS c ON c.oid = indexrelid JOIN pg_am AS a ON a.oid = relam WHERE indrelid = {}"""
+
+
+def analyse(database: EmbeddedDatabase, key: PlanKey, now_us: int = 0) -> Plan:
+    """Returns the plan for the embedded database's catalog. Raises PostgreSQL's error, or NotSupported. `now_us` is the
+    time that the literal 'now' stands for."""
+    sql, style, in_pages, database.times, database.context = key
+    try:
+        if style == text.SAVED_ROWS:
+            return _plan_restore(database, sql)
+        return _analyse(database, sql, style, in_pages, now_us)
+    finally:
+        database.times = DEFAULT_TIMES
+
+
+def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, now_us: int) -> Plan:
+    stmt = with_temp_schema(with_type_names(database.entries, text.read(sql, style)), database.context)
+    if stmt.kind == DDL and (creation := read_creation(stmt)).parameter_count:
+        source = _analyse(database, creation.query, text.NUMBERED, False, now_us)
+        return Plan(DDL, normalized(sql), source.parameters, type_ids=source.type_ids, is_reusable=False)
+    if stmt.kind == text.LOCK_TABLE:
+        return _plan_lock(database, stmt.sql)
+    if stmt.kind != text.QUERY:
+        constraints = _constraints(database, stmt) if stmt.kind == text.CONSTRAINTS else None
+        is_reusable = constraints is None or stmt.name_list == ("",)  # only names depend on the catalog
+        return Plan(stmt.kind, normalized(sql), constraints=constraints, is_reusable=is_reusable)
+    stmt = with_calls(database.connection, stmt)
+    with client_error_positions(stmt):
+        loaded = database.referenced(identifiers := text.identifiers_in(stmt.sql))
+        database.load(database.named(identifiers))
+        plan, query = _describe_intact(database, stmt.sql, identifiers)
+    refuse_physical(database, query)
+    clock = f"{set_clock_sql(now_us, '')}; {time_settings_sql(database.times)}"
+    literals = time_literals(database.connection, stmt.sql, query, f"{clock}; {set_role_sql(database)}")
+    if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):
+        stmt = stmt.edited(edits)
+        plan, query = describe(database, stmt.sql)
+    plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
+    if stmt.is_explained:
+        _mark_explained(database, plan, sql, query)
+    if plan.kind in (BLOCK, CALL) or _runs_code(database, query):
+        return _plan_code(database, plan, stmt.sql, query)
+    permission_checks.check(database, plan, query, loaded, lambda: _generic_plan(database, stmt.sql, loaded))
+    if plan.denial is not None:
+        return plan
+    table = None if _row_types(plan, loaded) else _plan_pushdown(database, plan, query)
+    if (in_pages and _may_be_too_large(plan)) or _shows_stored_offsets(plan) or _is_styled(database, plan):
+        plan.pushdown = None
+    if auxiliary := _auxiliary_entries(database, query):
+        plan.pushdown = None  # a shard would check only the table
+    if plan.pushdown is None or (in_pages and plan.kind == "select") or _may_use_index(database, plan, table, query):
+        _plan_gathered(database, plan, stmt.sql, loaded, in_pages)
+        plan.entries += [(each.name, each.id, each.version) for each in auxiliary]
+    if stmt.is_explained:
+        if plan.changed and text.asks_to_analyze(sql):
+            raise NotSupported(_ANALYZED_WRITE)
+        plan.changed = []
+    elif plan.gathered is not None and plan.catalog < 0 and _shows_stored_texts(database, plan, loaded):
+        with suppress(Untranslatable):
+            _bind_in_advance(database, plan, plan.gathered, table, query)
+    plan.outline = outline(plan)
+    _add_name_dependencies(database.entries, plan, text.identifiers_in(stmt.sql), query)
+    return plan
+
+
+def _describe_intact(database: EmbeddedDatabase, sql: str, identifiers: set[str]) -> tuple[Plan, Node]:
+    """A table with a broken index or trigger can still be read."""
+    with naming_broken(database, identifiers):
+        plan, query = describe(database, sql)
+    for table in _targets(database, query) if database.broken else ():
+        database.refuse_broken(database.entries.parts(table))
+    return plan, query
+
+
+def _plan_restore(database: EmbeddedDatabase, sql: str) -> Plan:
+    """PostgreSQL must not plan it, because that could call the function of a default (restoring.py)."""
+    entries = database.entries
+    name = sql.removeprefix(RESTORE_ROWS)
+    table = entries.table(entries.namespace + name)
+    if table is None or table.kind != TABLE:
+        raise BadRequest(f'relation "{name:.200}" does not exist', sqlstate="42P01")
+    plan = Plan(RESTORE, sql, [BYTEA], entries=[(table.name, table.id, table.version)], changed=[table.name])
+    stored = IndexedTable(without_ddl(table), list(map(without_ddl, entries.indexes(table))))
+    plan.gathered = GatherPlan(sql, plan.parameters, [stored], written=[0], context=database.context)
+    _add_name_dependencies(entries, plan, set(), {"": RESTORE})
+    return plan
+
+
+def _mark_explained(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> None:
+    plan.is_explained = True
+    plan.explain_format = text.explain_format(sql)
+    if plan.kind != "select" and text.asks_to_analyze(sql):
+        raise NotSupported(_ANALYZED_WRITE)
+    relation_ids = {node["relid"] for node in tree.walk(query) if node[""] == "RTEPERMISSIONINFO"}
+    permission_checks.refuse_explaining_barriers(database, relation_ids)
+
+
+def _add_name_dependencies(entries: Catalog, plan: Plan, identifiers: set[str], query: Node) -> None:
+    plan.absent = entries.absent_names(identifiers)
+    if any(node[""] in _CALLS and node["location"] != "-1" for node in tree.walk(query)):
+        plan.absent += (entries.next_overload_marker,)
+    plan.database = [(entries.database.name, entries.database.id, entries.database.version)]
+    if identifiers & {"current_schema", "current_schemas"}:
+        plan.catalog = entries.version
+
+
+def _runs_code(database: EmbeddedDatabase, query: Node) -> bool:
+    """Returns whether a routine of a user or a trigger may run."""
+    entries = database.entries
+    if not entries.has_code:
+        return False
+    ids = {
+        node[name]
+        for node in tree.walk(query)
+        for name in ("funcid", "aggfnoid", "winfnoid", *_TYPE_FIELDS)
+        if name in node
+    }
+    ids |= {str(int(id) - 1) for id in ids if int(id) >= FIRST_TYPE_ID}  # the element of an array
+    written = closure(_targets(database, query), entries.cascades)
+    parts = [part for each in written for part in entries.parts(each)]
+    used = [*filter(None, map(database.entry_of, ids)), *[each for each in written if each.kind == TABLE], *parts]
+    return any(each.kind == TRIGGER for each in parts) or routines.needs_routine(entries, used)
+
+
+def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) -> Plan:
+    """Planning could already call a function, so even the statement's own scans come from its runs. Any new entry may
+    change what a body means."""
+    if plan.kind == CALL and database.entry_of(query["utilityStmt"]["funcexpr"]["funcid"]) is None:
+        raise NotSupported("CALL of one of the store's own procedures")
+    if any(each.type == "REFCURSOR" for each in plan.columns):
+        raise NotSupported("a function that returns a cursor: return SETOF its rows")
+    sql, targets = adapted_block(sql) if plan.kind == BLOCK else sql, _targets(database, query)
+    context = context_of_block(database, sql) if plan.kind == BLOCK else database.context
+    gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
+    GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
+    gathered.sequences = _certain_draws(database, query)
+    if len(targets) == 1 and targets[0].kind == TABLE and not plan.is_explained:
+        scope = Scope(database, targets[0], len(plan.parameters))
+        gathered.own_scan = scan_by_keys(query, targets[0], gathered.written[0], scope)
+    ids = {node[name] for node in tree.walk(query) for name in ("relid", "funcid") if name in node}
+    used = [*filter(None, map(database.entry_of, sorted(ids))), *[each.table for each in gathered.tables]]
+    used += [each for each, _ in gathered.sequences]
+    plan.entries = list(dict.fromkeys([(each.name, each.id, each.version) for each in used]))
+    plan.changed = [] if plan.is_explained else [each.name for each in targets]
+    plan.gathered, plan.catalog = gathered, database.entries.version
+    plan.outline = outline(plan)
+    _add_name_dependencies(database.entries, plan, set(), query)
+    return plan
+
+
+def _plan_lock(database: EmbeddedDatabase, sql: str) -> Plan:
+    """LOCK TABLE takes the same way as in code (locking.py)."""
+    database.connection.describe(sql)  # this only checks the syntax
+    without_comments = " ".join([token.text for token in tokenize(sql) if token.text not in "()"])
+    ((calls,),) = database.connection.rows(f"SELECT txstore_without_lock({quote_literal(without_comments)})")
+    if calls == without_comments:
+        raise NotSupported("a name with Unicode escapes in LOCK TABLE")
+    database.load(database.named(text.identifiers_in(sql)))
+    try:
+        plan, query = describe(database, calls)
+    except BadRequest as error:
+        error.info.detail.pop("position", None)  # it is not in the client's text
+        raise
+    plan.kind = text.LOCK_TABLE
+    plan.text = normalized(sql)
+    return _plan_code(database, plan, calls, query)
+
+
+def _certain_draws(database: EmbeddedDatabase, query: Node) -> list[tuple[TableDef, int]]:
+    """An INSERT of one row needs no run to count its values. Other roles need one that checks their privileges."""
+    if query["commandType"] != INSERT or not database.is_admin:
+        return []
+    if query["jointree"]["fromlist"] or query["jointree"]["quals"]:
+        return []
+    ids = certain_draws([each["expr"] for each in query["targetList"] or ()], database)
+    found = [(database.entry_of(id), ids.count(id)) for id in dict.fromkeys(ids)]
+    return [(without_ddl(each), count) for each, count in found if each and each.kind == SEQUENCE]
+
+
+def _targets(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
+    ids = [node["rtable"][int(node["resultRelation"]) - 1]["relid"] for node in tree.walk(query) if _is_write(node)]
+    return list(filter(None, map(database.entry_of, ids)))
+
+
+def _auxiliary_entries(database: EmbeddedDatabase, query: Node) -> list[TableDef]:
+    """Returns the extensions and collations that the statement itself uses, beside those of its tables."""
+    ids = {node[field] for node in tree.walk(query) for field in _AUXILIARY_FIELDS if field in node}
+    extensions = database.extensions_of(ids).values() if database.entries.implicit else ()
+    found = map(database.entry_of, sorted({*ids, *extensions}))
+    return [each for each in found if each and each.kind in (EXTENSION, COLLATION)]
+
+
+def _row_types(plan: Plan, loaded: list[TableDef]) -> list[TableDef]:
+    """Returns the tables and views whose row types the parameters or the columns have."""
+    ids = {*plan.type_ids.values(), *(each.type_id for each in plan.columns)}
+    return [each for each in loaded if each.kind in (TABLE, VIEW) and ids & {type_id(each), type_id(each) + 1}]
+
+
+def _may_be_too_large(plan: Plan) -> bool:
+    """Returns whether pushdown may give up on a write, because it has too many rows or a long key."""
+    if isinstance(plan.pushdown, InsertPlan):
+        return bool(plan.pushdown.table.unbounded_key)
+    return plan.kind in ("update", "delete")
+
+
+def _shows_stored_offsets(plan: Plan) -> bool:
+    """Arrays and ranges are stored as texts in UTC, so only PostgreSQL can show their times in another zone."""
+    return bool(plan.times.zone) and any(each.type.startswith(("TIMESTAMPTZ[", "TSTZ")) for each in plan.columns)
+
+
+def _is_styled(database: EmbeddedDatabase, plan: Plan) -> bool:
+    """Only PostgreSQL can show a result in another DateStyle or IntervalStyle."""
+    styled = () if plan.times.shows_iso_dates else _WITH_DATES
+    styled += ("INTERVAL",) if plan.times.interval_style else ()
+    for column in plan.columns if styled else ():
+        may_hold_any = not is_built_in(column.type) and not (column.type_id and database.is_enum(str(column.type_id)))
+        if may_hold_any or column.type.startswith(styled):
+            return True
+    return False
+
+
+def _shows_stored_texts(database: EmbeddedDatabase, plan: Plan, loaded: list[TableDef]) -> bool:
+    """Returns whether the result is the same with and without PostgreSQL. A user's type may contain times."""
+    if plan.times.zone and not all(is_built_in(each.type) for each in plan.columns):
+        return False
+    return not (_row_types(plan, loaded) or _shows_stored_offsets(plan) or _is_styled(database, plan))
+
+
+@contextmanager
+def client_error_positions(stmt: text.StatementText) -> Iterator[None]:
+    """Makes the position of an error refer to the client's text."""
+    try:
+        yield
+    except StoreError as error:
+        if "position" in error.info.detail:
+            error.info.detail["position"] = stmt.position(error.info.detail["position"])
+        raise
+
+
+def describe(database: EmbeddedDatabase, sql: str) -> tuple[Plan, Node]:
+    connection = database.connection
+    connection.send(_PRINTING.format(enter_sql(database, database.times), "", "rewritten"))
+    try:
+        described = connection.describe(sql)
+        printed = connection.trees[-1]
+    finally:
+        database.roll_back({})
+    if len(printed) > TREE_BYTES + TREE_GROWTH * len(sql):
+        raise TooLarge("this statement grows too much when its views, or its nested BETWEEN and IN, are written out")
+    queries = tree.parse(_RAW_NODES.sub(r"\1\2", printed)) or []
+    if queries and (kind := _CODE_KINDS.get((queries[0]["utilityStmt"] or {}).get("", ""))):
+        return _typed(database, kind, described), queries[0]
+    if len(queries) != 1 or queries[0]["commandType"] not in KINDS:
+        raise NotSupported("SELECT INTO within parentheses or under EXPLAIN")
+    return _typed(database, KINDS[queries[0]["commandType"]], described), queries[0]
+
+
+def _typed(database: EmbeddedDatabase, kind: str, described: Result) -> Plan:
+    """Returns a plan that has only the types of the parameters and the columns."""
+    parameters = [database.result_type(str(described.param_type(at))) for at in range(described.nparams)]
+    columns = [
+        Column(
+            (described.fname(at) or b"").decode(), *database.result_type(str(described.ftype(at))), described.fmod(at)
+        )
+        for at in range(described.nfields)
+    ]
+    type_ids = {at: id for at, (_, id) in enumerate(parameters) if id}
+    names = [name for name, _ in parameters]
+    return Plan(kind, "", names, columns=tuple(columns), times=database.times, type_ids=type_ids)
+
+
+def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> TableDef | None:
+    """Sets `plan.pushdown` if the shards can run the statement, and returns its table."""
+    first = (query["rtable"] or [{}])[0]
+    table = database.entry_of(first["relid"]) if first.get("rtekind") == RELATION else None
+    changes = plan.kind != "select" or bool(query["rowMarks"])
+    refuse_other_sessions([table] if table else [], database.context)
+    if table is not None and table.is_materialized_view and (changes or table.detail == MaterializedViewDef(False)):
+        return None  # PostgreSQL refuses these only when it runs them
+    if table is None or not changes or table.id != CATALOG_TABLE:
+        with suppress(Untranslatable):
+            plan.pushdown = plan_pushdown(query, table, database.entries, database, len(plan.parameters))
+    if plan.pushdown is not None and table is not None and _index_may_refuse(database, plan, table, query):
+        plan.pushdown = None
+    if plan.pushdown is not None and table is not None:
+        plan.pushdown.table = without_ddl(table)
+        plan.entries, plan.changed = [(table.name, table.id, table.version)], [table.name] if changes else []
+    return table
+
+
+def _index_may_refuse(database: EmbeddedDatabase, plan: Plan, table: TableDef, query: Node) -> bool:
+    """The shards keep nothing for INCLUDE or for an index such as GIN, but PostgreSQL may refuse their values."""
+    parts = database.entries.parts(table)
+    has_only_key = all(each.short_name == table.key_name and "INCLUDE" not in each.script for each in parts)
+    if plan.kind not in ("insert", "update") or (has_only_key and not database.entries.staged(table)):
+        return False
+    numbers = [int(each["resno"]) for each in query["targetList"] or ()]
+    changed = f"ARRAY{numbers}::int2[]" if plan.kind == "update" else "NULL"
+    query_sql = f"SELECT txstore_may_refuse({quote_literal(table.sql_name)}, {changed})"
+    try:
+        return database.connection.rows(f"BEGIN; {database.staged_indexes_sql([table])}; {query_sql}") == [["t"]]
+    finally:
+        database.roll_back({})
+
+
+def _may_use_index(database: EmbeddedDatabase, plan: Plan, table: TableDef | None, query: Node) -> bool:
+    if query["hasAggs"] == "true" and not query["jointree"]["quals"] and not query["groupClause"]:
+        return True  # for min and max
+    pushdown = plan.pushdown
+    if (
+        not isinstance(pushdown, SearchPlan)
+        or table is None
+        or pushdown.route is None
+        or not database.entries.indexes(table)
+    ):
+        return False
+    return pushdown.route.depth < len(table.primary_key) and not pushdown.skips_locked
+
+
+def _generic_plan(database: EmbeddedDatabase, sql: str, loaded: list[TableDef]) -> Node:
+    """If the target of ON CONFLICT has parameters, only their values tell which index it means. That does not change
+    which rows are gathered, so a made-up index serves for the plan."""
+    try:
+        return _explain(database, sql)
+    except BadRequest as error:
+        if any(map(database.needs_loading, loaded)):  # PostgreSQL may look up a computed name to estimate a condition
+            database.load(loaded)
+            return _generic_plan(database, sql, loaded)
+        if error.info.sqlstate != "42P10" or (other := text.with_conflict_target(sql, "((0))")) == sql:
+            raise
+    indexes = [f"CREATE UNIQUE INDEX ON {each.sql_name} ((0)); " for each in loaded if each.kind == TABLE]
+    return _explain(database, other, "".join(indexes))
+
+
+def _explain(database: EmbeddedDatabase, sql: str, ddl: str = "") -> Node:
+    connection = database.connection
+    connection.send(_PRINTING.format(ddl + enter_sql(database, database.times), _PLAIN_PLAN, "plan"))
+    try:
+        connection.run(_EXPLAIN + sql)
+        statement: Node = tree.parse(connection.trees[-1])
+    finally:
+        database.roll_back(None if ddl else {})
+    return statement
+
+
+def _plan_gathered(database: EmbeddedDatabase, plan: Plan, sql: str, loaded: list[TableDef], in_pages: bool) -> None:
+    statement = _generic_plan(database, sql, loaded)
+    gather_plan = GatherPlan(sql, plan.parameters, times=plan.times, context=database.context)
+    planner = GatherPlanner(gather_plan, database.entries, database.entry_of, database)
+    called = {database.function(node["funcid"]) for node in tree.walk(statement) if node[""] == "FUNCEXPR"}
+    gather_plan.notifies = "pg_notify" in called
+    gather_plan.has_effects = any(map(effects.FUNCTIONS.fullmatch, called))
+    planner.read(statement, loaded, in_pages and not plan.changed and not plan.is_explained)
+    gathered = planner.plan
+    if plan.pushdown is not None and not in_pages and not uses_index(gathered):
+        return
+    relations = [database.entry_of(str(id)) for id in tree.numbers(statement["relationOids"])]
+    used = [
+        *filter(None, relations),
+        *(each.table for each in gathered.tables),
+        *(each for each, _ in gathered.sequences),
+    ]
+    used += (
+        [entry for entry in loaded if entry.kind in (TYPE, DOMAIN, SEARCH_CONFIGURATION)]
+        if not planner.reads_catalogs
+        else []
+    )
+    used += _row_types(plan, loaded)
+    plan.gathered = gathered
+    plan.entries = list({each.name: (each.name, each.id, each.version) for each in used}.values())
+    plan.changed = [*planner.locked, *(gathered.tables[at].table.name for at in gathered.written)]
+    plan.changed += [entry.name for entry, count in gathered.sequences if count]
+    if planner.reads_catalogs or database.reads_catalogs(text.identifiers_in(sql), loaded):
+        plan.catalog = database.entries.version
+        # The embedded database for tools has keywords in its views, which would show its own session and clock.
+        has_keywords = any(mentions_keywords(each.script) for each in used if each.kind == VIEW)
+        gathered.reads_catalogs = not gathered.tables and not plan.changed and not has_keywords
+
+
+def _bind_in_advance(
+    database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
+) -> None:
+    """Sets `gathered.bound_plan`, or else may raise Untranslatable. `table` is the first one of the query."""
+    planner, entries = BoundPlanner(query, gathered, database.entry_of, database), database.entries
+    refuse_other_sessions([each.table for each in gathered.tables], database.context)
+    if any(each.table.detail == MaterializedViewDef(False) for each in gathered.tables):
+        return
+    if plan.kind == "select":
+        gathered.bound_plan = planner.plan_select()
+    if plan.kind not in ("insert", "update", "delete") or table is None or table.kind != TABLE or entries.staged(table):
+        return
+    if plan.kind != "delete" and (is_checked_by_postgres(table, plan.times.zone) or may_exceed_page(table)):
+        return
+    indexed = IndexedColumns(set(table.primary_key), set())
+    for number, is_opaque in database.connection.rows(_INDEXED.format(query["rtable"][0]["relid"])):
+        (indexed.opaque if is_opaque == "t" else indexed.sized).add(table.visible[int(number) - 1])
+    if plan.kind == "update" and plan.pushdown is None:
+        with suppress(Untranslatable):
+            gathered.bound_plan = planner.plan_update(indexed)
+    if plan.kind != "insert":
+        gathered.bound_plan = gathered.bound_plan or planner.plan_change(indexed, plan.kind == "delete")
+    elif all(each.kind != DOMAIN for each in entries.dependencies(table)):  # a domain also validates an omitted column
+        gathered.bound_plan = planner.plan_insert(table, indexed)
+
+
+def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[tuple[str, ...], bool]:
+    """Has PostgreSQL check SET CONSTRAINTS. Returns the names of its entries, or "" for ALL, and whether it defers."""
+    entries = database.entries
+    identifiers = text.identifiers_in(stmt.sql)
+    defers = stmt.sql.lower().endswith("deferred")
+    if stmt.name_list == ("",):
+        return ("",), defers
+    checked = [each for each in entries.by_name.values() if any(check.name in identifiers for check in each.checks)]
+    checked_names = {each.short_name or each.name for each in checked if not each.job_id}
+    database.load(database.referenced(identifiers | checked_names))
+    database.connection.send(f"BEGIN; {enter_sql(database, database.times)}")
+    try:
+        database.connection.run(stmt.sql)
+    finally:
+        database.roll_back({})
+    found = [
+        (entries.by_name[each.depends_on[0]], each)
+        for each in entries.mentioned(identifiers)
+        if isinstance(each.detail, IndexDef | ForeignKeyDef) or each.kind == TRIGGER
+    ]
+    by_name: dict[str, list[str]] = {}
+    for table, each in found:
+        schema = table.local_name.removesuffix(table.short_name) or "public."
+        by_name.setdefault(schema + each.short_name, []).append(each.name)
+    names = []
+    for name in stmt.name_list or ():
+        candidates = [name, *[f"{schema}.{name}" for schema in entries.search_path]]
+        names += next((by_name[each] for each in candidates if each in by_name), [])
+    return tuple(names), defers
+
+
+# -- physical storage
+
+_SYSTEM_COLUMNS = {"-1": "ctid", "-2": "xmin", "-3": "cmin", "-4": "xmax", "-5": "cmax", "-6": "tableoid"}
+_SIZES = re.compile("pg_(relation|total_relation|table|indexes|database|tablespace)_size")
+_TIDS, _REGCLASS, _RECORD = ("27", "1010"), "2205", "2249"  # ids of types; the second is tid[]
+_TYPE_FIELDS = ("vartype", "consttype", "paramtype", "resulttype", "funcresulttype", "aggtype", "wintype")
+_COMPARING = ("OPEXPR", "SCALARARRAYOPEXPR", "TARGETENTRY", "WINDOWFUNC", "RANGETBLENTRY")
+
+
+def refuse_physical(database: EmbeddedDatabase, query: Node) -> None:
+    """Raises NotSupported."""
+    nodes = list(tree.walk(query))
+    for node in nodes:
+        if node[""] == "TABLESAMPLECLAUSE" and node["repeatable"]:
+            raise NotSupported("TABLESAMPLE with REPEATABLE: choose the rows by a hash of their key")
+        if node[""] == "CURRENTOFEXPR":
+            raise NotSupported("WHERE CURRENT OF: name the row by its primary key")
+        is_size = node[""] == "FUNCEXPR" and _SIZES.fullmatch(database.function(node["funcid"]))
+        if is_size and all(each[""] != "VAR" for each in tree.walk(node["args"])):  # listings show NULL
+            raise NotSupported(f"the function {database.function(node['funcid'])}: the admin shows the store's sizes")
+    columns = [node for node in nodes if _system_column(node)]
+    if columns and any(node.get("relkind") in ("r", "m") and int(node["relid"]) >= FIRST_USER_ID for node in nodes):
+        allowed = {id(each) for each in _allowed_uses(database, query, nodes)}
+        for name in [_system_column(each) for each in columns if id(each) not in allowed]:
+            raise NotSupported(f"the system column {name}: use the primary key, or a column of your own")
+
+
+def refuse_physical_conversion(ddl: str) -> None:
+    """PostgreSQL prints no tree for the USING of a new type, but no other column of a table can have such a name."""
+    lexemes = [token.text.strip('"') for token in tokenize(ddl)]
+    if lexemes[0] == "alter" and "using" in lexemes:
+        for at in range(lexemes.index("using"), len(lexemes)):
+            if lexemes[at] in _SYSTEM_COLUMNS.values() and lexemes[at - 2 : at] != [")", "."]:  # that is a field
+                raise NotSupported(f"the system column {lexemes[at]} in USING: use a column of your own")
+
+
+def _system_column(node: Node) -> str:
+    return _SYSTEM_COLUMNS.get(node["varattno"], "") if node[""] == "VAR" else ""
+
+
+def _allowed_uses(database: EmbeddedDatabase, query: Node, nodes: list[Node]) -> list[Node]:
+    """Returns the uses whose answers are right: `tableoid::regclass`, the `xmax = 0` that tells which rows an upsert
+    has inserted, and a `ctid` that an UPDATE or a DELETE only compares with another one."""
+    found = [node["arg"] for node in nodes if node[""] == "RELABELTYPE" and node["resulttype"] == _REGCLASS]
+    for node in tree.walk(query["returningList"]) if query["commandType"] == INSERT else ():
+        if node[""] == "OPEXPR" and not any(node["args"][-1].get("datum", b"\1")):
+            found += [each for each in node["args"] if _system_column(each) == "xmax"]
+    if query["commandType"] in (UPDATE, DELETE) and not any(map(_converts_tid, nodes)):
+        outputs = tree.walk([[node["targetList"], node["returningList"]] for node in nodes if _is_write(node)])
+        if all(_type(each) not in (*_TIDS, _RECORD) for each in outputs) and not _has_stored_tids(database, nodes):
+            found += [node for node in nodes if _system_column(node) == "ctid"]
+    return found
+
+
+def _has_stored_tids(database: EmbeddedDatabase, nodes: list[Node]) -> bool:
+    tables = filter(None, [database.entry_of(node["relid"]) for node in nodes if node.get("relkind") in ("r", "m")])
+    return any(table.columns[at].type in ("TID", "TID[]") for table in tables for at in table.visible)
+
+
+def _is_write(node: Node) -> bool:
+    return int(node.get("resultRelation", 0)) > 0
+
+
+def _converts_tid(node: Node) -> bool:
+    """Returns whether the node makes a tid of something else, or something else of a tid."""
+    if _type(node) in _TIDS:
+        return node[""] not in ("VAR", "AGGREF", "WINDOWFUNC") and node.get("paramkind", "0") == "0"  # 0 is a client's
+    children = [each for value in node.values() for each in (value if type(value) is list else [value])]
+    return node[""] not in _COMPARING and any(type(each) is dict and _type(each) in _TIDS for each in children)
+
+
+def _type(node: Node) -> str:
+    return next((node[field] for field in _TYPE_FIELDS if field in node), "")

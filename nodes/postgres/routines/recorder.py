@@ -1,0 +1,162 @@
+"""Records what PostgreSQL reports while a statement runs the code of users (decision 021).
+
+*Invariant*: every plan that uses a table is reported before it runs, even if it fails. A plan with parameters is made
+anew for their values, or else holds for all values. No cached plan outlives the statement.
+
+Code can forge the other reports. That only makes the store read more rows.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from nodes.postgres.client.sandbox import PLANNED, Sandbox, is_raised_by, relations_in, utility_of
+from nodes.postgres.routines.locking import TableLockRequest
+from txstore.errors import truncate_message
+
+MAX_EXACT_BYTES = 16 << 20  # of plans; later ones only tell their tables
+EXECUTION_BYTES = 700  # so about 20,000 executions are examined
+MAX_BYTES = 64 << 20
+MAX_VERSIONS, MAX_VERSION_BYTES = 20_000, 16 << 20
+BULK_REPORTS = 1_000  # of rows or of plans; so many cost more than the rest of a run
+MAX_NOTICE_BYTES = 256 << 10
+
+# PostgreSQL reads the literal 'now' by its own clock, which differs in each run.
+OWN_TIMES_SQL = "SELECT " + ", ".join(
+    [f"pg_catalog.encode(pg_catalog.{type}_send('now'), 'hex')" for type in ("timestamptz", "timestamp", "time")]
+)
+
+_VERSION, _EVENT = "TX002", "TX004"  # see setup/40-routines.sql
+_TABLE_LOCK = "TX006"  # see setup/43-locks.sql
+_PROBE = "TX010"  # see setup/42-probes.sql
+_VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
+_ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
+_SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
+_FUNCTION = re.compile(r" :funcid (\d+) ")
+NEXTVAL, SETVAL = {"1574"}, {"1576", "1765"}  # the ids of these functions
+
+
+def functions_in(tree: str) -> set[str]:
+    return {*_FUNCTION.findall(tree), *(NEXTVAL if "{NEXTVALUEEXPR " in tree else ())}
+
+
+def has_scan(plan: str) -> bool:
+    return _SCAN.search(plan) is not None
+
+
+class Recorder(Sandbox):
+    """Lets code use tables. `plans` maps each plan without its constants to those of its executions, or to None if it
+    needs whole tables. `versions` has the rows that were written to each table, or is None if they were too many.
+    `physical` has the queries with system columns."""
+
+    def __init__(self) -> None:
+        self.plans: dict[str, dict[tuple[str, ...], int] | None] = {}  # each with its `Scan.planning`
+        self.is_last_plan_new = False
+        self.planners: dict[str, set[str]] = {}  # the ids of the roles that have made each plan, or "" without a probe
+        self.inserted: set[str] = set()  # the ids of the probed tables on which an INSERT has begun
+        # The role and the number that a probe has reported, by the length of the stack: the planner may call code.
+        self._planning: dict[int, tuple[str, int]] = {}
+        self.table_lock: TableLockRequest | None = None  # the first one whose outcome is unknown
+        self.functions: set[str] = set()
+        self.physical: set[str] = set()
+        self.versions: list[tuple[str, str]] | None = []
+        self.notices: list[dict[str, str]] = []
+        self.refusal = ""  # the first feature that one of our functions has refused
+        self.changes_schema = False
+        self.has_generic_scans = False
+        self._plan_count = self._scan_count = 0
+        self._is_exact = True
+        self._bytes = self._version_bytes = self._notice_bytes = 0
+        self._own_times: set[str] = set()
+
+    @property
+    def is_bulk(self) -> bool:
+        return self.versions is None or max(len(self.versions), self._plan_count) > BULK_REPORTS
+
+    @property
+    def repeats_scans(self) -> bool:
+        return self._scan_count > BULK_REPORTS // 10
+
+    @property
+    def has_overflowed(self) -> bool:
+        return self.versions is None or self._bytes > MAX_EXACT_BYTES
+
+    def refuse_times(self, times: list[str]) -> None:
+        """Takes the row of OWN_TIMES_SQL. A tree prints their bytes with or without signs, depending on the CPU."""
+        values = [memoryview(bytes.fromhex(each)[::-1]) for each in times]
+        self._own_times = {f"[ {' '.join(map(str, it))} ]" for each in values for it in (each, each.cast("b"))}
+
+    def on_tree(self, title: str, tree: str, stack: str) -> str:
+        if any(each in tree for each in self._own_times):
+            return "the time 'now' at this place in a function or a DO block: use now()"
+        if title == PLANNED:
+            self._on_plan(tree, stack)
+        elif utility_of(tree) == "CALLSTMT":  # its arguments have no plan
+            self.functions.update(_FUNCTION.findall(tree))
+        if self._bytes > MAX_BYTES:
+            return "code that runs so many different statements: split its work"
+        return super().on_tree(title, tree, stack)
+
+    def _on_plan(self, tree: str, stack: str) -> None:
+        self.functions |= functions_in(tree)
+        if not relations_in(tree):
+            return
+        shape = _ESTIMATE.sub("", _VALUE.sub(":constvalue 1 [ 0 ]", tree))
+        self.is_last_plan_new = shape not in self.plans
+        self._bytes += len(shape) if self.is_last_plan_new else 0
+        role, planning = self._planning.pop(len(stack), ("", 0))
+        self.planners.setdefault(shape, set()).add(role)
+        executions = self.plans.setdefault(shape, {})
+        scans = has_scan(shape)
+        self._plan_count += 1
+        self._scan_count += scans
+        self.has_generic_scans |= scans and ":paramkind 0 " in shape
+        if not self._is_exact or self._bytes > MAX_EXACT_BYTES or not scans:
+            self.plans[shape] = None
+        elif executions is not None and (values := tuple(_VALUE.findall(tree))) not in executions:
+            executions[values] = planning
+            self._bytes += EXECUTION_BYTES + sum(map(len, values))
+
+    def _on_query(self, tree: str, stack: str) -> str:
+        if (" :varattno -" in tree or "{TABLESAMPLECLAUSE " in tree) and tree not in self.physical:
+            self.physical.add(tree)
+            self._bytes += len(tree)
+        return ""
+
+    def on_refusal(self, feature: str, stack: str) -> str:
+        """The run goes on, because it may only have lacked rows."""
+        self.refusal = self.refusal or feature
+        return ""
+
+    def on_message(self, fields: dict[str, str]) -> None:
+        stack = fields.get("where", "")
+        if fields["sqlstate"] == _PROBE and is_raised_by("txstore_planner", stack):
+            self._planning[len(stack.partition("\n")[2])] = fields["message"], int(fields["more"])
+        elif fields["sqlstate"] == _TABLE_LOCK and is_raised_by("txstore_lock_table", stack):
+            self.table_lock = self.table_lock or msgspec.json.decode(fields["message"], type=TableLockRequest)
+        elif fields["sqlstate"] == _PROBE and is_raised_by("txstore_inserting", stack):
+            self.inserted.add(fields["message"])
+        elif fields["sqlstate"] == _VERSION and self.versions is not None:
+            self.versions.append((fields.get("more", ""), fields.get("message", "")))
+            self._version_bytes += sum(map(len, self.versions[-1]))
+            if len(self.versions) > MAX_VERSIONS or self._version_bytes > MAX_VERSION_BYTES:
+                self.versions = None
+        elif not fields["sqlstate"].startswith("TX") and self._notice_bytes < MAX_NOTICE_BYTES:
+            self.notices.append({name: truncate_message(value) for name, value in fields.items()})
+            self._notice_bytes += sum(map(len, self.notices[-1].values()))
+            if self._notice_bytes >= MAX_NOTICE_BYTES:
+                message = "the statement's further notices are left out"
+                self.notices.append({"severity": "WARNING", "sqlstate": "01000", "message": message})
+
+
+class EventRecorder(Sandbox):
+    """Collects the events of deferred triggers. No code of users runs meanwhile."""
+
+    def __init__(self) -> None:
+        self.events: list[str] = []
+
+    def on_message(self, fields: dict[str, str]) -> None:
+        if fields["sqlstate"] == _EVENT and is_raised_by("txstore_event", fields.get("where", "")):
+            self.events.append(fields["message"])

@@ -1,0 +1,271 @@
+"""Finds the statements that the gateway must replay for code that changes the schema (decision 021).
+
+Recorded statements nest, because they call functions. One that contains DDL is replaced by its parts. Any other one
+is replayed as a whole, if it had an effect.
+
+*Invariant*: each effect belongs to exactly one replayed statement, or else the code is refused. Code can record any
+text, but only under its own role. A replay has a single role, so nobody can change what a definer's statements find.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+from msgspec.structs import replace
+
+from nodes.postgres.catalog.bodies import SCHEMA_CHANGES
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.client.sandbox import is_raised_by, relations_in, routines_in, user_frames, utility_of
+from nodes.postgres.ddl.grants import is_on_database
+from nodes.postgres.routines.recorder import Recorder, functions_in, has_scan
+from nodes.postgres.session.context import set_role_sql
+from nodes.sql.schema import ROUTINES
+from nodes.sql.text import identifiers_in
+from nodes.sql.tree import parse_datum
+from txstore.errors import NotSupported
+from txstore.protocol.database_commands import resolve_search_path
+from txstore.protocol.lexer import split_statements, words_of
+from txstore.protocol.requests import StatementContext
+
+_STATEMENT = "TX003"  # see setup/41-replay.sql
+_RECORD_BYTES = 500
+_NO_SCHEMA_CHANGE = re.compile(
+    r"VARIABLE|CONSTRAINTSSET|CALL|DO|PREPARE|EXECUTE|DISCARD|FETCH|CLOSE|COPY|.*LISTEN|NOTIFY|.*ROLE"
+)
+_EFFECTFUL = {"nextval", "setval", "pg_notify"}
+_NUMBERS_ROWS = re.compile(
+    r"""\badd\s++(?!generated\b)(column\s++)?+(if\s+not\s+exists\s++)?+("[^"]*"|\w*+)  # the name of the column
+    .*\b((small|big)?serial\d?|as\s+identity|nextval)\b""",
+    re.I | re.S | re.X,
+)
+_REGCLASS = re.compile(r":consttype 2205 [^}]*(\[[^\]]*\])")
+# This is a LIMIT, an OFFSET or a window without ORDER BY, in a parsed statement.
+_CHOOSES_ANY_ROWS = re.compile(r" :sortClause <> :limitOffset (\{|<> :limitCount \{)| :orderClause <> ")
+_UNREPEATABLE = re.compile(r"random|uuidv|uuid_generate_v[14]|gen_salt|clock_timestamp|timeofday|array_s(ample|huffle)")
+
+
+class Replayed(msgspec.Struct, array_like=True):
+    sql: str
+    context: StatementContext
+    may_be_caught: bool  # the code has an exception handler
+
+
+class _Record(msgspec.Struct, eq=False):
+    """Describes one execution of a statement. Its plans include those of the unrecorded statements within it."""
+
+    sql: str = ""
+    executed: str = ""  # the text that the run has in its place
+    role: str = ""
+    search_path: str = ""
+    styles: str = ""
+    depth: int = 0  # the number of routines around it
+    parent: _Record | None = None
+    has_begun: bool = False
+    is_ddl: bool = False
+    contains_ddl: bool = False
+    has_variables: bool = False
+    has_nested_writes: bool = False
+    chooses_any_rows: bool = False  # the replay may have them in another order
+    functions: set[str] = set()
+    written: set[str] = set()  # the ids of all relations in its writes
+    named: set[str] = set()  # the ids of the relations in its constants, such as sequences
+    scanned: dict[str, int] = {}  # when it last read each relation
+    time: int = 0
+
+    def is_in(self, stack: str) -> bool:
+        frame = f'SQL statement "{self.executed}"\n'
+        while frame in stack:
+            stack = stack.partition(frame)[2]
+            if user_frames(stack) == self.depth:
+                return True
+        return False
+
+    @property
+    def whole(self) -> _Record:
+        """Returns the outermost statement around it that contains no DDL, or itself."""
+        return self if self.parent is None or self.parent.contains_ddl else self.parent.whole
+
+
+class ReplayRecorder(Recorder):
+    """Also lets code change the schema. Only a run that `is_replayed`, and so expects that, can tell its `replay`."""
+
+    def __init__(self, database: EmbeddedDatabase, is_replayed: bool, has_rows: bool) -> None:
+        super().__init__()
+        self._database, self._is_replayed, self._has_rows = database, is_replayed, has_rows
+        self._running = self._top = _Record(contains_ddl=True)
+        self._records = [self._top]
+        self._routines: set[str] = set()  # the names in all stacks
+        self._marks: list[_Record | None] = []  # without those that an exception has undone
+
+    def begin(self, allows_ddl: bool) -> None:
+        """Call it with the statement's settings. A read may as well fail at its first DDL, because it comes again."""
+        call = f"CALL pg_catalog.txstore_begin_recording({allows_ddl}, {self._is_replayed})"
+        script = f"SET LOCAL ROLE NONE; {call}; {set_role_sql(self._database)}; SELECT pg_catalog.txstore_styles()"
+        self._top.styles = self._database.connection.rows(script)[0][0]
+
+    # -- during the run
+
+    def on_message(self, fields: dict[str, str]) -> None:
+        stack = fields.get("where", "")
+        if fields["sqlstate"] != _STATEMENT:
+            super().on_message(fields)
+        elif is_raised_by("txstore_mark", stack):
+            self._running.has_begun = True
+            self._innermost(stack)
+            if self._is_replayed:
+                self._marks[int(fields["message"]) :] = [None]
+                self._bytes += _RECORD_BYTES
+        elif is_raised_by("txstore_record", stack):
+            sql, executed, role, path, styles = msgspec.json.decode(fields["message"])
+            self._running = _Record(
+                sql, executed, role, path, styles, user_frames(stack), self._running, time=len(self._records)
+            )
+            if self._is_replayed:
+                self._marks[-1] = self._running
+                self._records.append(self._running)
+                self._bytes += len(fields["message"])
+
+    def _innermost(self, stack: str) -> _Record:
+        """Also forgets the statements that have ended."""
+        if self._is_replayed:
+            self._routines |= routines_in(stack)
+        record = self._running
+        while record.parent is not None and not record.is_in(stack):
+            if record.has_begun:
+                self._running = record.parent
+            record = record.parent
+        record.has_begun = True
+        return record
+
+    def on_tree(self, title: str, tree: str, stack: str) -> str:
+        if (utility := utility_of(tree)) and " :relpersistence t " in tree:
+            return "creating a temporary object in a function or a DO block: create it before"
+        record = self._innermost(stack)
+        if utility == "CALLSTMT":
+            record.functions |= functions_in(tree)
+        if "{PARAM :paramkind 0 " in tree and stack.startswith(f'SQL statement "{record.executed}"'):
+            record.has_variables = True
+        if _CHOOSES_ANY_ROWS.search(tree) and relations_in(tree):
+            record.chooses_any_rows = True
+        return super().on_tree(title, tree, stack)
+
+    def _on_plan(self, tree: str, stack: str) -> None:
+        record = self._innermost(stack)
+        if not self._has_rows and ") WHERE pk." in stack and words_of(record.sql).startswith("alter "):
+            return  # the replay validates the new foreign key
+        super()._on_plan(tree, stack)
+        record.functions |= functions_in(tree)
+        record.named.update(str(int.from_bytes(parse_datum(it), "little")) for it in _REGCLASS.findall(tree))
+        if has_scan(tree):
+            record.scanned |= dict.fromkeys(relations_in(tree), len(self._records))
+        if "{MODIFYTABLE " in tree:
+            record.written.update(relations_in(tree))
+            record.has_nested_writes |= user_frames(stack) > record.depth
+            self._is_exact = self._is_exact and not self._is_replayed
+
+    def _on_utility(self, utility: str, stack: str) -> str:
+        record = self._innermost(stack)
+        is_ddl = any(tokens[0].text in SCHEMA_CHANGES for tokens in split_statements(record.sql))
+        if not is_ddl or user_frames(stack) != record.depth or _NO_SCHEMA_CHANGE.match(utility):
+            return super()._on_utility(utility, stack)
+        if is_on_database(record.sql):
+            return "privileges ON DATABASE in a function or a DO block: send the statement by itself"
+        temp_schema = self._database.context.temp_schema
+        is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
+        if is_misplaced and any(tokens[0].text == "create" for tokens in split_statements(record.sql)):
+            return "CREATE in a function while the session has a temporary schema: use another session"
+        record.is_ddl, self.changes_schema, self._is_exact = True, True, False
+        while record.parent is not None:
+            record = record.parent
+            record.contains_ddl = True
+        return ""
+
+    # -- after the run
+
+    def replay(self, may_be_caught: bool) -> list[Replayed]:
+        """Call it before the rollback. Raises NotSupported."""
+        connection, ids = self._database.connection, ",".join(self.functions)
+        query = f"SELECT oid, proname FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) ANY('{{{ids}}}')"
+        names = dict(connection.rows(query))  # under the client's search path
+        kept = {self._top, *self._marks[: int(connection.rows("SHOW txstore.recorded")[0][0])]}
+        calls: dict[_Record, set[str]] = {}
+        for each in self._records:
+            calls.setdefault(each.whole, set()).update([names.get(id, "") for id in each.functions])
+            each.whole.written |= each.written
+            each.whole.named |= each.named
+            each.whole.chooses_any_rows |= each.chooses_any_rows
+            if each not in kept and each.has_nested_writes:  # their plans stay cached, and may have run again
+                raise _refusal("an exception handler around a function or a trigger that writes", "split the work")
+        effectful = [each for each in calls if each.is_ddl or each.written or calls[each] & _EFFECTFUL]
+        chosen = [each for each in effectful if each in kept]
+        if len({each.role for each in effectful if each is not self._top}) > 1:  # code can make its own look undone
+            raise _refusal("changes under several roles", "call a SECURITY DEFINER function by itself")
+        for each in chosen:
+            self._check(each, calls[each])
+        self._refuse_reading_back(chosen, calls)
+        if chosen:
+            self._refuse_untrusted_code(self._context_of(chosen[0]).role_id)
+        return [
+            Replayed(each.sql[tokens[0].start : tokens[-1].end], self._context_of(each), may_be_caught)
+            for each in chosen
+            for tokens in split_statements(each.sql)
+        ]
+
+    def _refuse_untrusted_code(self, role: int) -> None:
+        """By adding lines to its stack, code could pass off its writes as part of a definer's failed statement. The
+        definer would then act on writes that the replay leaves out."""
+        database, roles = self._database, self._database.roles
+        if roles.is_member(database.context.role_id, role):
+            return
+        owners = [
+            roles.effective(each.privileges).owner
+            for each in database.entries.by_name.values()
+            if each.kind in ROUTINES and each.short_name.partition('"')[0] in self._routines
+        ]
+        if "inline_code_block" in self._routines or not all(roles.is_member(each, role) for each in owners):
+            raise _refusal("a SECURITY DEFINER function beside the code of another role", "call it by itself")
+
+    def _check(self, record: _Record, calls: set[str]) -> None:
+        if record.contains_ddl or record.has_variables:
+            what = "a write with variables or INTO, or outside the function that has the DDL,"
+            raise _refusal(what, "send it separately, or use EXECUTE format(…)")
+        if record.styles != self._top.styles:
+            raise _refusal("a change of the time zone, a style or a threshold", "use SET before it")
+        if "set_config" in calls and len(list(split_statements(record.sql))) > 1:
+            raise _refusal("set_config beside other statements of one EXECUTE", "give it its own")
+
+    def _refuse_reading_back(self, chosen: list[_Record], calls: dict[_Record, set[str]]) -> None:
+        """The replay gets other random values, and other sessions may draw from an existing sequence. The replay also
+        lacks the draws that a handler has undone, and numbers stored rows in another order."""
+        others = calls.keys() - set(chosen)
+        if any("setval" in calls[each] for each in others):
+            raise _refusal("setval before an error that a handler catches", "send it separately")
+        has_lost_draws = any("nextval" in calls[each] for each in others)
+        read = dict(sorted(item for each in self._records if each.whole in others for item in each.scanned.items()))
+        asks_sequences = any(calls[each] & {"currval", "lastval"} for each in others)
+        written = set[str]()  # a later write may copy the values
+        for each in reversed(chosen):
+            written |= each.written
+            is_shared = not each.written or any(map(self._database.entry_of, each.written | each.named))
+            draws = "nextval" in calls[each] and (is_shared or has_lost_draws)
+            draws |= each.is_ddl and _NUMBERS_ROWS.search(words_of(each.sql)) is not None
+            is_read = any(read.get(id, 0) > each.time for id in (read if each.is_ddl else written))
+            words = identifiers_in(each.sql) if each.is_ddl else set()  # no plan shows how ALTER fills a column
+            is_random = any(map(_UNREPEATABLE.search, calls[each] | words if "alter" in words else calls[each]))
+            if (is_read and (draws or is_random)) or (draws and asks_sequences):
+                raise _refusal("reading back random values or new ids", "read them in a later statement")
+            if is_read and each.chooses_any_rows and each.scanned:
+                raise _refusal("reading back rows that LIMIT or a window has chosen in any order", "add ORDER BY")
+
+    def _context_of(self, record: _Record) -> StatementContext:
+        context, role = self._database.context, self._database.roles.by_name.get(record.role)
+        if role is None:
+            raise _refusal(f"the role {record.role}, which is internal or was just renamed,", "try again")
+        path = [schema for schema in resolve_search_path(record.search_path, record.role) if schema != "pg_temp"]
+        is_definer = context.is_definer or role.id != context.role_id
+        return replace(context, search_path=tuple(path), role_id=role.id, is_definer=is_definer)
+
+
+def _refusal(what: str, advice: str) -> NotSupported:
+    return NotSupported(f"{what} in code that also changes the schema: {advice}")

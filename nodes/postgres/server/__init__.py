@@ -1,0 +1,1 @@
+"""Installs the embedded PostgreSQL, runs it beside a node, and confines it."""

@@ -1,0 +1,58 @@
+"""Applies a statement's context and its time settings in the embedded PostgreSQL.
+
+*Invariant*: only a client's own text runs between `enter_sql` and `leave_sql`. Rows and definitions are loaded and read
+back under the server's defaults, so nothing that is stored depends on a session.
+"""
+
+from __future__ import annotations
+
+from nodes.postgres.catalog.database import EmbeddedDatabase
+from nodes.postgres.client.connection import quote_literal
+from nodes.postgres.loader import STORED_TIMES, time_settings_sql
+from nodes.sql.schema import literal, quote
+from txstore.protocol.requests import DEFAULT_TIMES, TRIGRAM_THRESHOLDS, TimeSettings
+
+_SYSTEM_SCHEMAS = ("public", "pg_catalog", "information_schema")
+
+
+def _settings(database: EmbeddedDatabase) -> dict[str, str]:
+    """Returns the SQL for the values of the settings in which the task's context differs from the defaults."""
+    entries, found = database.entries, dict[str, str]()
+    # Leaving out the schemas that do not exist spares most sessions these statements.
+    path = [
+        each for each in entries.search_path if database.is_changing or each in _SYSTEM_SCHEMAS or entries.schema(each)
+    ]
+    if path != ["public"]:
+        found["search_path"] = ", ".join(map(quote, path)) or "''"
+    found |= {name: literal(value) for name, value in database.context.thresholds if name in TRIGRAM_THRESHOLDS}
+    return found
+
+
+def _refill_sql(database: EmbeddedDatabase) -> str:
+    view = database.context.refilled
+    return f"CALL txstore_refill({quote_literal(view)})" if view else ""
+
+
+def set_role_sql(database: EmbeddedDatabase) -> str:
+    return f"CALL pg_catalog.txstore_set_role({database.context.role_id}, {database.context.session_role_id})"
+
+
+def enter_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
+    """Returns the statements that come before a client's text. Raises BadRequest."""
+    script = [time_settings_sql(times), *[f"SET LOCAL {name} = {sql}" for name, sql in _settings(database).items()]]
+    return "; ".join(filter(None, [_refill_sql(database), set_role_sql(database), *script]))
+
+
+def leave_sql(database: EmbeddedDatabase, times: TimeSettings) -> str:
+    """Returns the statements that undo `enter_sql`, and a changed search path. The rollback does that too."""
+    script = [f"SET LOCAL {name} TO DEFAULT" for name in dict.fromkeys(["role", "search_path", *_settings(database)])]
+    may_have_other_times = times != DEFAULT_TIMES or database.connection.effects  # by set_config
+    return "; ".join([*script, time_settings_sql(STORED_TIMES)] if may_have_other_times else script)
+
+
+def enter(database: EmbeddedDatabase, times: TimeSettings) -> None:
+    database.connection.run(enter_sql(database, times))
+
+
+def leave(database: EmbeddedDatabase, times: TimeSettings) -> None:
+    database.connection.run(leave_sql(database, times))
