@@ -45,8 +45,11 @@ from benchmarks import (
     store,
 )
 
-ROWS, BALANCE = 100_000, 1_000
-OUR_CLIENTS, PG_CLIENTS, FIXED_CLIENTS = (1, 16, 64, 128), (8, 16, 32, 64), (16,)
+ROWS = 100_000
+BALANCE = 1_000
+OUR_CLIENTS = (1, 16, 64, 128)
+PG_CLIENTS = (8, 16, 32, 64)
+FIXED_CLIENTS = (16,)
 
 
 class Subject(Protocol):
@@ -112,7 +115,8 @@ class BenchmarkRun:
     """Runs all rounds and collects `points`, `pairs`, `metrics`, and facts about the `running` processes."""
 
     def __init__(self, directory: Path, options: argparse.Namespace) -> None:
-        self.directory, self.options = directory, options
+        self.directory = directory
+        self.options = options
         self.points: list[dict[str, Any]] = []
         self.pairs: list[dict[str, Any]] = []
         self.metrics: list[dict[str, Any]] = []

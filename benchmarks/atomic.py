@@ -23,7 +23,8 @@ class PgAtomic(postgres.TwoPhaseSubject):
 class AtomicSubject(postgres.TwoPhaseSubject):
     """This subject consists of both servers and the cluster."""
 
-    name, replicas = "atomic-3", 3
+    name = "atomic-3"
+    replicas = 3
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory / "servers")
@@ -59,7 +60,8 @@ class AtomicClient:
     """One client runs one transfer after another."""
 
     def __init__(self, rows: int, rng: Random) -> None:
-        self.rows, self.rng = rows, rng
+        self.rows = rows
+        self.rng = rng
 
     def transfer(self) -> None:
         from django.db import connections

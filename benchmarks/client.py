@@ -76,7 +76,8 @@ def serve(pipe: Pipe, secret: bytes) -> None:
 def run_threads(addresses: str, threads: int, seconds: float) -> tuple[int, float]:
     """Returns (calls, CPU seconds) for threads that share one client."""
     with Cluster.connect(addresses, secret=SECRET) as cluster:
-        counts, stop = [0] * threads, threading.Event()
+        counts = [0] * threads
+        stop = threading.Event()
 
         def work(index: int) -> None:
             while not stop.is_set():
@@ -87,9 +88,11 @@ def run_threads(addresses: str, threads: int, seconds: float) -> tuple[int, floa
         for worker in workers:
             worker.start()
         time.sleep(0.5)
-        calls, cpu = sum(counts), time.process_time()
+        calls = sum(counts)
+        cpu = time.process_time()
         time.sleep(seconds)
-        calls, cpu = sum(counts) - calls, time.process_time() - cpu
+        calls = sum(counts) - calls
+        cpu = time.process_time() - cpu
         stop.set()
         for worker in workers:
             worker.join()
@@ -102,7 +105,8 @@ def run_asyncio(addresses: str, tasks: int, seconds: float) -> tuple[int, float]
 
     async def run() -> tuple[int, float]:
         async with aio.AsyncCluster.connect(addresses, secret=SECRET) as cluster:
-            count, is_stopped = 0, False
+            count = 0
+            is_stopped = False
 
             async def work() -> None:
                 nonlocal count
@@ -114,9 +118,11 @@ def run_asyncio(addresses: str, tasks: int, seconds: float) -> tuple[int, float]
                 for _ in range(tasks):
                     group.create_task(work())
                 await asyncio.sleep(0.5)
-                calls, cpu = count, time.process_time()
+                calls = count
+                cpu = time.process_time()
                 await asyncio.sleep(seconds)
-                calls, cpu = count - calls, time.process_time() - cpu
+                calls = count - calls
+                cpu = time.process_time() - cpu
                 is_stopped = True
             return calls, cpu
 
@@ -142,7 +148,8 @@ def main() -> None:
         for concurrency in map(int, options.threads.split(",")):
             if options.form in (name, "both"):
                 calls, cpu = form(addresses, concurrency, options.seconds)
-                cost, rate = cpu / calls * 1e6, calls / options.seconds
+                cost = cpu / calls * 1e6
+                rate = calls / options.seconds
                 print(f"{name:9} {concurrency:4}: {cost:6.1f} us CPU a call, {rate:7.0f} calls/s")
     node.terminate()
 

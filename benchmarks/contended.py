@@ -29,7 +29,9 @@ def draw_hot(rng: Random) -> tuple[int, int]:
 class PostgresSubject:
     """This subject is one server with all accounts."""
 
-    name, replicas, is_durable = report.PG_HOT, 1, True
+    name = report.PG_HOT
+    replicas = 1
+    is_durable = True
 
     def __init__(self, directory: Path) -> None:
         self.server = PostgresServer(directory / "p1")
@@ -63,7 +65,9 @@ class SqlClient:
     """One client runs one transfer after another, and retries each until it commits."""
 
     def __init__(self, connection: psycopg.Connection[Any], draw: Callable[[], tuple[int, int]]) -> None:
-        self.connection, self.draw, self.most_attempts = connection, draw, 0
+        self.connection = connection
+        self.draw = draw
+        self.most_attempts = 0
 
     def transfer(self) -> None:
         source, target = self.draw()

@@ -76,12 +76,15 @@ def record(client: Cluster, count: int, minute_s: float) -> list[series.Values]:
     """Returns the values of `count` minutes, each of which lasts `minute_s` seconds."""
     began = before_at = time.monotonic()
     threading.Thread(target=_drive, args=(client, began, count, minute_s), daemon=True).start()
-    before, minutes = client.metrics(), []
+    before = client.metrics()
+    minutes = []
     for minute in range(1, count + 1):
         time.sleep(max(minute_s / 2, began + minute * minute_s - time.monotonic()))
-        now, now_at = [*client.metrics(), sample("txstore_node_up", 3)], time.monotonic()
+        now = [*client.metrics(), sample("txstore_node_up", 3)]
+        now_at = time.monotonic()
         minutes.append(series.values_of(Window(now, before, now_at - before_at)))
-        before, before_at = now, now_at
+        before = now
+        before_at = now_at
         if minute % DAY == 0:
             print(f"Recorded day {minute // DAY}.", flush=True)
     return minutes

@@ -21,7 +21,8 @@ from benchmarks import contended, store
 from benchmarks.postgres import Standby
 from tests.support.sql_server import SqlServer
 
-TRANSFERS, READS = "transfers", "reads"
+TRANSFERS = "transfers"
+READS = "reads"
 CONNECTIONS = 1_000
 
 _MODULES = {TRANSFERS: "drivers", READS: "queries"}  # these have the clients
@@ -32,7 +33,9 @@ class PgwireSubject(store.ClusterSubject):
 
     def __init__(self, directory: Path, workload: str) -> None:
         super().__init__(directory, replicas=3, multiplexed=False)
-        self.name, self.is_durable, self._workload = f"sql-{workload}", workload == TRANSFERS, workload
+        self.name = f"sql-{workload}"
+        self.is_durable = workload == TRANSFERS
+        self._workload = workload
         self._running = ExitStack()
 
     def start(self) -> None:
@@ -61,7 +64,9 @@ class StandbySubject(contended.PostgresSubject):
 
     def __init__(self, directory: Path, workload: str) -> None:
         super().__init__(directory)
-        self.name, self.is_durable, self._workload = f"standby-{workload}", workload == TRANSFERS, workload
+        self.name = f"standby-{workload}"
+        self.is_durable = workload == TRANSFERS
+        self._workload = workload
         self.standby = Standby(directory / "p2", self.server)
 
     def start(self) -> None:
@@ -107,7 +112,8 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Opens connections that each read one row and stay. Returns their number (`open`), and by how many kB each makes
     the SQL server and the nodes grow (`idle_kb`)."""
-    subject, count = PgwireSubject(directory, READS), min(CONNECTIONS, options.rows)
+    subject = PgwireSubject(directory, READS)
+    count = min(CONNECTIONS, options.rows)
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with ExitStack() as stack:
         stack.callback(subject.stop)

@@ -19,7 +19,9 @@ from tests.support.browser import Window, chromium
 from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, running_cluster
 from tests.support.web import WebServer
 
-NODES, LIMIT_S = 27, 1.0  # so many nodes have 250 series, and 14 days of those are 5 million samples
+# so many nodes have 250 series, and 14 days of those are 5 million samples
+NODES = 27
+LIMIT_S = 1.0
 
 
 def fill(nodes: int, days: float) -> None:
@@ -32,7 +34,9 @@ def fill(nodes: int, days: float) -> None:
     labels = {"node": [f"n{number + 1}" for number in range(nodes)], "kind": ["read", "write"]}
     names = [f"{name}:{label}" for name, chart in series.CHARTS.items() for label in labels.get(chart.by, [""])]
     sizes = {name: 3 * series.chart_of(name).min_change or 1 for name in names}
-    rng, now_s, span_s = Random(), int(time.time()), int(days * store.DAY)
+    rng = Random()
+    now_s = int(time.time())
+    span_s = int(days * store.DAY)
     with transaction.atomic():
         for width_s, retention_s in store.RETENTION_S.items():
             for start_s in range((now_s - min(retention_s, span_s)) // width_s * width_s, now_s, width_s):

@@ -31,7 +31,9 @@ TXN_TIMEOUT_S = 1_800  # a busy machine must not end the measurement
 
 def probe(cluster: LocalCluster, sql: str, pipe: Connection) -> None:
     """Sends a request every INTERVAL_S until it is asked for the latencies, and for the memory of the largest node."""
-    latencies, max_mb, due = [], 0.0, time.monotonic()
+    latencies = []
+    max_mb = 0.0
+    due = time.monotonic()
     with cluster.client() as client:
         while not pipe.poll(max(0.0, due - time.monotonic())):
             client.execute(sql, [random.randrange(COUNTERS)])
@@ -50,7 +52,8 @@ def measure(cluster: LocalCluster, name: str, work: Callable[[], object]) -> Non
         ).start()
     started = time.monotonic()
     work()
-    line, max_mb = f"{name:16} {time.monotonic() - started:6.1f} s", 0.0
+    line = f"{name:16} {time.monotonic() - started:6.1f} s"
+    max_mb = 0.0
     for kind, (ours, _) in pipes.items():
         ours.send(None)
         latencies, max_mb = ours.recv()

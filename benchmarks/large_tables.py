@@ -41,7 +41,8 @@ def load(connection: psycopg.Connection[Any], rows: int) -> float:
 
 def timed(connections: list[psycopg.Connection[Any]], sql: str, number: int) -> list[float]:
     """Changes a row, and returns the seconds that each side then takes for the query."""
-    seconds, results = [], []
+    seconds = []
+    results = []
     for each in connections:
         each.execute("UPDATE orders SET total = total + 1 WHERE id = %s", [number])
         started = time.monotonic()

@@ -47,7 +47,8 @@ class LoadRecorder:
     def __init__(self) -> None:
         self.done: list[tuple[float, float]] = []
         self.failures: list[tuple[float, str]] = []
-        self._running, self._paused = threading.Event(), threading.Semaphore(0)
+        self._running = threading.Event()
+        self._paused = threading.Semaphore(0)
         self._is_stopped = False
 
     @property
@@ -172,9 +173,11 @@ def measure(arguments: dict[str, Any], count: int, rows: int, seconds: float) ->
     with LoadGenerator(arguments, count, rows) as clients:
         clients.go()
         time.sleep(WARM_UP_S)
-        cpu, start = clients.cpu_s(), time.monotonic()
+        cpu = clients.cpu_s()
+        start = time.monotonic()
         time.sleep(seconds)
-        end, cpu = time.monotonic(), clients.cpu_s() - cpu
+        end = time.monotonic()
+        cpu = clients.cpu_s() - cpu
         results = clients.end()
     latencies = results.latencies(start, end)
     p50, p99 = (round(latencies[int(len(latencies) * share)] * 1000, 2) if latencies else 0.0 for share in (0.5, 0.99))

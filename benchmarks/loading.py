@@ -35,7 +35,8 @@ def timed_s(work: Callable[..., object], *arguments: object) -> float:
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns the seconds to load the first file (`load_s`) and to unload it (`unload_s`), and those of the first
     query for the revenue per day over all files (`revenue_s`)."""
-    store, rows = ClusterSubject(directory, replicas=3, multiplexed=False), options.rows
+    store = ClusterSubject(directory, replicas=3, multiplexed=False)
+    rows = options.rows
     metrics: dict[str, Any] = {"rows": rows}
     try:
         store.start()

@@ -148,7 +148,9 @@ class Standby(PostgresServer):
 class TwoPhaseSubject:
     """This subject consists of both servers with their accounts."""
 
-    name, replicas, is_durable = "postgres-2pc", 1, True
+    name = "postgres-2pc"
+    replicas = 1
+    is_durable = True
 
     def __init__(self, directory: Path) -> None:
         self.servers = [PostgresServer(directory / f"p{number}") for number in range(1, SERVERS + 1)]
@@ -228,7 +230,8 @@ class TwoPhase:
 
     def __init__(self, dsns: list[str], name: str) -> None:
         self.connections = [psycopg.connect(dsn) for dsn in dsns]
-        self.name, self.number = name, 0
+        self.name = name
+        self.number = 0
 
     def move(self, source: int, target: int) -> None:
         """Moves one unit between accounts on different servers."""
@@ -264,7 +267,8 @@ class TwoPhaseClient(TwoPhase):
 
     def __init__(self, dsns: list[str], rows: int, name: str, rng: Random) -> None:
         super().__init__(dsns, name)
-        self.rows, self.rng = rows, rng
+        self.rows = rows
+        self.rng = rng
 
     def transfer(self) -> None:
         self.move(*draw_accounts(self.rows, self.rng))

@@ -42,7 +42,8 @@ def cpu_stopwatch(pids: Iterable[int]) -> Callable[[], float]:
 
 def cpu_percent(pids: Iterable[int], seconds: float) -> float:
     """Measures the CPU use of these processes and their descendants over the next `seconds`, in % of one core."""
-    started, used_s = time.monotonic(), cpu_stopwatch(pids)
+    started = time.monotonic()
+    used_s = cpu_stopwatch(pids)
     time.sleep(seconds)
     return used_s() / (time.monotonic() - started) * 100
 

@@ -37,7 +37,8 @@ class ReadSubject(store.ClusterSubject):
 class PgReads(contended.PostgresSubject):
     """This subject is one PostgreSQL server, whose clients read single rows outside of transactions."""
 
-    name, is_durable = report.PG_READS, False
+    name = report.PG_READS
+    is_durable = False
 
     def arguments(self) -> dict[str, Any]:
         return super().arguments() | {"module": "queries"}
@@ -53,7 +54,8 @@ class ReadClient:
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[ReadClient]:
     def pg_client(rng: Random) -> ReadClient:
-        connection, sql = psycopg.connect(arguments["dsn"], autocommit=True), READ.replace("$1", "%s").encode()
+        connection = psycopg.connect(arguments["dsn"], autocommit=True)
+        sql = READ.replace("$1", "%s").encode()
         return ReadClient(lambda id: connection.execute(sql, [id]).fetchall()[0], connection.close, rows, rng)
 
     rngs = [Random(f"{process}-{client}") for client in range(clients)]
@@ -66,7 +68,8 @@ def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) ->
 def measure(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Returns median milliseconds at one client: of a point read (`read_ms`), of one whose text is new
     (`new_text_ms`), of an INSERT with a foreign key (`insert_ms`), and of a join by key (`join_ms`)."""
-    subject, ids = ReadSubject(directory), range(1, min(SAMPLES, options.rows) + 1)
+    subject = ReadSubject(directory)
+    ids = range(1, min(SAMPLES, options.rows) + 1)
 
     def median_ms(run: Callable[[int], object]) -> float:
         latencies = []

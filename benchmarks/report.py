@@ -7,7 +7,10 @@ import statistics
 from dataclasses import dataclass
 from typing import Any
 
-PG_2PC, PG_REST, PG_HOT, PG_ATOMIC = "postgres-2pc", "rest-2pc", "contended-postgres", "atomic-2pc"
+PG_2PC = "postgres-2pc"
+PG_REST = "rest-2pc"
+PG_HOT = "contended-postgres"
+PG_ATOMIC = "atomic-2pc"
 PG_READS = "reads-postgres"
 
 

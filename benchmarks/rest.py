@@ -33,7 +33,8 @@ class WebProcess:
     """Runs the web server on a data directory, with `variables` added to the environment that `up` gives it."""
 
     def __init__(self, directory: Path, **variables: str) -> None:
-        self.data_dir, self.port = DataDir(directory), free_ports(1)[0]
+        self.data_dir = DataDir(directory)
+        self.port = free_ports(1)[0]
         self._environment = {
             **os.environ,
             "PYTHONPATH": str(ROOT),
@@ -106,7 +107,9 @@ class RestBaseline:
     """Runs a web server with the peers' views. Only the view that moves money needs `servers`."""
 
     def __init__(self, directory: Path, servers: postgres.TwoPhaseSubject | None) -> None:
-        self.name, self.servers, self.is_durable = "rest-2pc" if servers else "rest-nothing", servers, bool(servers)
+        self.name = "rest-2pc" if servers else "rest-nothing"
+        self.servers = servers
+        self.is_durable = bool(servers)
         DataDir(directory / "home").create(Topology(), {})
         dsns = json.dumps([server.dsn for server in servers.servers] if servers else [])
         self.web = WebProcess(directory / "home", DJANGO_SETTINGS_MODULE=PG_SETTINGS, TXSTORE_BENCH_DSNS=dsns)
@@ -155,7 +158,10 @@ class RestClient:
     def __init__(self, arguments: dict[str, Any], rows: int, rng: Random) -> None:
         self.connection = http.client.HTTPConnection(arguments["address"], timeout=self.TIMEOUT_S)
         self.headers = {"Authorization": f"Bearer {arguments['token']}", "Content-Type": "application/json"}
-        self.path, self.shape, self.rows, self.rng = arguments["path"], arguments["shape"], rows, rng
+        self.path = arguments["path"]
+        self.shape = arguments["shape"]
+        self.rows = rows
+        self.rng = rng
 
     def transfer(self) -> None:
         """Raises RuntimeError unless the status is 200, and the error of a broken connection."""

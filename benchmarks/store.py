@@ -81,7 +81,9 @@ class ClusterSubject:
 
     def __init__(self, directory: Path, replicas: int, multiplexed: bool, kind: str = "txstore") -> None:
         """`kind` selects the class of the clients from KINDS."""
-        self.name, self.replicas, self.multiplexed = f"{kind}-{replicas}", replicas, multiplexed
+        self.name = f"{kind}-{replicas}"
+        self.replicas = replicas
+        self.multiplexed = multiplexed
         self.kind = kind
         self.cluster = LocalCluster(directory, NODES, SHARDS, replicas, restart_s=None)
 
@@ -131,7 +133,8 @@ class ClusterSubject:
 
 
 def connect(arguments: dict[str, Any], clients: int, rows: int, process: str) -> list[Any]:
-    endpoints, secret = arguments["endpoints"], arguments["secret"]
+    endpoints = arguments["endpoints"]
+    secret = arguments["secret"]
     if not arguments["multiplexed"]:
         cluster = Cluster.connect(endpoints, secret=secret)
         kind = KINDS[arguments["kind"]]
@@ -151,7 +154,9 @@ class TransferClient:
     """Runs one transfer after another, through a Cluster that the whole process shares."""
 
     def __init__(self, cluster: Cluster, rows: int, rng: Random) -> None:
-        self.cluster, self.rows, self.rng = cluster, rows, rng
+        self.cluster = cluster
+        self.rows = rows
+        self.rng = rng
 
     def transfer(self) -> None:
         self.cluster.submit(draw_transfer(self.rows, self.rng))
@@ -196,9 +201,13 @@ class MultiplexedClient:
         self.connection = run(
             Connection.open(BlockingEnvironment(), (host, int(port)), load_credential(secret)(), self.TIMEOUT_S)
         )
-        self.clients, self.rows, self.rng = clients, rows, rng
-        self.encoder, self.decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(ToClient)
-        self.numbers, self.started = count(1), dict[int, float]()
+        self.clients = clients
+        self.rows = rows
+        self.rng = rng
+        self.encoder = msgspec.msgpack.Encoder()
+        self.decoder = msgspec.msgpack.Decoder(ToClient)
+        self.numbers = count(1)
+        self.started = dict[int, float]()
 
     def work(self, recorder: LoadRecorder) -> None:
         """Runs until the measurement ends. It pauses only after every running transfer has been answered."""
@@ -210,7 +219,8 @@ class MultiplexedClient:
     def _receive_all(self, recorder: LoadRecorder) -> None:
         while self.started:
             response = self.decoder.decode(run(self.connection.receive(self.TIMEOUT_S)))
-            ended, started = time.monotonic(), self.started.pop(response.request_id)
+            ended = time.monotonic()
+            started = self.started.pop(response.request_id)
             if isinstance(response, ErrorResponse):
                 recorder.failures.append((ended, response.error.code))
             else:

@@ -20,7 +20,9 @@ from tests.support.cluster import DEFAULT_ELECTION_TIMEOUT, LocalCluster, runnin
 from txstore.client import Cluster
 
 CREATE = "CREATE TABLE {} (id BIGINT PRIMARY KEY, a TEXT, b INT DEFAULT 1, d TIMESTAMPTZ DEFAULT now())"
-FEW, BATCH, SAMPLES = 10, 50, 40
+FEW = 10
+BATCH = 50
+SAMPLES = 40
 MAX_RATIO = 2.0
 TIMEOUT_S = 120.0
 

@@ -129,7 +129,9 @@ def with_live_state(row: CheckState, found: HealthVerdict) -> CheckState:
     """Overrides the row with the current verdict, because the record may be outdated."""
     for finding in found.checks[row.check_name].findings if row.check_name in found.checks else ():
         if finding.subject == row.subject:
-            row.state, row.since, row.message = finding.state, finding.since, finding.message
+            row.state = finding.state
+            row.since = finding.since
+            row.message = finding.message
     return row
 
 
@@ -222,7 +224,8 @@ class PeriodicTaskForm(beat.PeriodicTaskForm):
 
 
 def _validate_check(args: str, kwargs: str) -> None:
-    parsed, thresholds = json.loads(args), json.loads(kwargs)
+    parsed = json.loads(args)
+    thresholds = json.loads(kwargs)
     if not isinstance(parsed, list) or len(parsed) != 1 or not isinstance(thresholds, dict):
         message = 'A check has arguments like ["node_answers"] and keyword arguments like {"patience": 2}.'
         raise forms.ValidationError(message)

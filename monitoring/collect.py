@@ -26,7 +26,8 @@ from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.samples import Sample
 
-STATUS_TIMEOUT_S, OWN_NODE_TIMEOUT_S = 3.0, 2.2
+STATUS_TIMEOUT_S = 3.0
+OWN_NODE_TIMEOUT_S = 2.2
 FRESH_S = 0.5
 
 _last: dict[str, Any] | None = None
@@ -40,7 +41,8 @@ class CachedCall(Generic[Result]):
     """Calls `make` in one thread at a time. The other threads wait for its result."""
 
     def __init__(self, make: Callable[[], Result]) -> None:
-        self._make, self._lock = make, threading.Lock()
+        self._make = make
+        self._lock = threading.Lock()
         self._latest: tuple[float, Result] | None = None
 
     def get(self, fresh_s: float) -> Result:
@@ -86,7 +88,8 @@ def _fetch_status() -> StatusPoll:
         status = _ask_for_status()
     except StoreError as error:
         return StatusPoll(None, str(error), time.monotonic() - _answered_at, _last)
-    _last, _answered_at = status, requested_at
+    _last = status
+    _answered_at = requested_at
     return StatusPoll(status, last=status)
 
 
@@ -102,7 +105,8 @@ def _ask_for_status() -> dict[str, Any]:
     return found
 
 
-_status, _node_samples = CachedCall(_fetch_status), CachedCall(_fetch_samples)
+_status = CachedCall(_fetch_status)
+_node_samples = CachedCall(_fetch_samples)
 
 
 def metrics() -> MetricFacts:

@@ -129,7 +129,9 @@ class SelfCheck(models.Model):
 
 # -- alerts
 
-PENDING, FIRING, RESOLVED = "pending", "firing", "resolved"
+PENDING = "pending"
+FIRING = "firing"
+RESOLVED = "resolved"
 
 
 class AlertQuerySet(models.QuerySet):
@@ -336,7 +338,8 @@ class Violation(models.Model):
 
 # -- usage statistics by minute and hour, with the fields of txstore/protocol/workload.py
 
-MINUTE, HOUR = 60, 3_600
+MINUTE = 60
+HOUR = 3_600
 USAGE_RETENTION = {MINUTE: timedelta(days=1), HOUR: timedelta(days=14)}
 
 

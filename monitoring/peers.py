@@ -18,8 +18,10 @@ from txstore.protocol import ids
 from txstore.protocol.requests import Reply, Request, Statement
 
 TABLE = "txstore_system_host_notes"  # no backup has a table with the prefix txstore_system_host
-TIMEOUT_S, CREATE_TIMEOUT_S = 1.5, 10.0
-SENDER_WAIT_S, POLL_S = 3.0, 0.2
+TIMEOUT_S = 1.5
+CREATE_TIMEOUT_S = 10.0
+SENDER_WAIT_S = 3.0
+POLL_S = 0.2
 SAME_EVENT_S = 90.0  # a mail may wait for a minute
 
 _CREATE = f"CREATE TABLE IF NOT EXISTS {TABLE} (name TEXT PRIMARY KEY, note TEXT NOT NULL)"
@@ -33,7 +35,8 @@ class Note:
 
     def __init__(self, name: str) -> None:
         reply = _run(Statement(_READ, [name]))
-        self._name, self._now_s = name, ids.time_at(reply.ts).timestamp()
+        self._name = name
+        self._now_s = ids.time_at(reply.ts).timestamp()
         self._stored = next((text for (text,) in reply.results[0].rows), "")
         self.text, self.hosts, self._at_s = msgspec.json.decode(self._stored) if self._stored else ("", [], 0.0)
         self.age_s = self._now_s - self._at_s
@@ -105,7 +108,8 @@ def has_turn(job: str, lease_s: float) -> bool:
 def sending(news: Mapping[str, str]) -> Iterator[set[str]]:
     """Takes the new state of each topic. Yields the topics that no other host has reported, which the block must send.
     It waits a little for a host that is sending."""
-    ours, claimed = set(news), []
+    ours = set(news)
+    claimed = []
     deadline = time.monotonic() + SENDER_WAIT_S
     with suppress(StoreError):
         for topic in sorted(news) if news and _can_agree() else ():  # in one order, so that no two wait for each other

@@ -35,7 +35,8 @@ class Window:
     """`before` may be empty, as right after a start: then there are no rates and no percentiles."""
 
     def __init__(self, now: Iterable[Sample], before: Iterable[Sample], seconds: float) -> None:
-        self._now, self._before = _by_name(now), _by_name(before)
+        self._now = _by_name(now)
+        self._before = _by_name(before)
         self.seconds = seconds
 
     def values(
@@ -56,10 +57,12 @@ class Window:
         """Returns how much a counter has grown in the window. A new series, or one of a restarted node, began at zero.
 
         A node that did not answer the earlier scrape is left out, because its growth is not known."""
-        before, sums = self._before.get(name, {}), defaultdict[Labels, float](float)
+        before = self._before.get(name, {})
+        sums = defaultdict[Labels, float](float)
         if not self._before:
             return {}
-        starts, starts_before = self._now.get(STARTS, {}), self._before.get(STARTS, {})
+        starts = self._now.get(STARTS, {})
+        starts_before = self._before.get(STARTS, {})
         for labels, value in self._now.get(name, {}).items():
             node = _select(labels, ("node",))
             if _matches(labels, where) and (node in starts_before or node not in starts):
@@ -87,11 +90,14 @@ def _quantile(q: float, buckets: Sequence[tuple[float, float]]) -> float | None:
     total = buckets[-1][1]
     if total <= 0:
         return None
-    rank, lower, below = q * total, 0.0, 0.0
+    rank = q * total
+    lower = 0.0
+    below = 0.0
     for bound, cumulative in buckets:
         if cumulative >= rank and cumulative > below:
             return lower if bound == math.inf else lower + (bound - lower) * (rank - below) / (cumulative - below)
-        lower, below = bound, cumulative
+        lower = bound
+        below = cumulative
     return lower
 
 

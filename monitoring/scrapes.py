@@ -26,7 +26,8 @@ _decode = msgspec.msgpack.Decoder(list[Sample]).decode
 
 def save(samples: Sequence[Sample]) -> Scrape:
     """Stores samples that were just collected, and deletes the scrapes that are older than RETENTION_S."""
-    data, steady_s = zlib.compress(msgspec.msgpack.encode(samples)), _monotonic_s(samples)
+    data = zlib.compress(msgspec.msgpack.encode(samples))
+    steady_s = _monotonic_s(samples)
     with transaction.atomic():
         Scrape.objects.filter(steady_s__lt=steady_s - RETENTION_S).delete()
         return Scrape.objects.create(at=timezone.now(), steady_s=steady_s, data=data)
@@ -50,7 +51,8 @@ def window(seconds: float, samples: Sequence[Sample] | None = None) -> Window:
     if samples is not None:
         now_s = _monotonic_s(samples)
     elif newest := Scrape.objects.last():
-        samples, now_s = samples_of(newest), newest.steady_s
+        samples = samples_of(newest)
+        now_s = newest.steady_s
     else:
         return Window([], [], 0.0)
     earlier = Scrape.objects.filter(steady_s__lte=now_s - INTERVAL_S / 2)
@@ -63,7 +65,8 @@ def _monotonic_s(samples: Sequence[Sample]) -> float:
     last = Scrape.objects.last()
     if last is None:
         return 0.0
-    now, before = _uptimes(samples), _uptimes(samples_of(last))
+    now = _uptimes(samples)
+    before = _uptimes(samples_of(last))
     by_wall_clock = max(0.0, (timezone.now() - last.at).total_seconds())
     return last.steady_s + max(
         (now[incarnation] - before[incarnation] for incarnation in now.keys() & before.keys()), default=by_wall_clock

@@ -29,7 +29,8 @@ from txstore.errors import StoreError
 logger = logging.getLogger(__name__)
 _checking = threading.Lock()
 
-MAX_NOTIFY_RETRIES, MAX_NOTIFY_BACKOFF_S = 12, 600
+MAX_NOTIFY_RETRIES = 12
+MAX_NOTIFY_BACKOFF_S = 600
 INVARIANTS_LEASE_S = 30.0
 REDELIVERY_WINDOW = timedelta(days=1)
 

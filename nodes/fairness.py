@@ -14,7 +14,9 @@ WORKER_SHARE = 0.5  # all users of workers together repay this many seconds each
 REPAY_INTERVAL_S = 0.05  # the least time between two repayments
 HEAVY_S = 0.25  # a user with more debt is heavy
 MAX_WORKER_DEBT_S = 2.5  # a lone heavy user who rests is light again within five seconds
-INTERACTIVE_TASKS, INTERACTIVE_S = 10, 0.03  # a user is interactive if none of so many last tasks took longer
+# a user is interactive if none of so many last tasks took longer
+INTERACTIVE_TASKS = 10
+INTERACTIVE_S = 0.03
 
 
 class UsageLedger:

@@ -25,7 +25,8 @@ from txstore.protocol.classifier import DDL, READ, SESSION_KEYWORDS, UTILITY, WR
 from txstore.protocol.lexer import tokenize
 
 # The parser recurses once for each operator of a chain, and does not check its stack. Measured: 100 bytes a token.
-STACK_BYTES_PER_TOKEN, MAX_TOKENS_ON_OWN_STACK = 256, 4_000
+STACK_BYTES_PER_TOKEN = 256
+MAX_TOKENS_ON_OWN_STACK = 4_000
 MAX_DEPTH = 12  # nothing deeper in a tree is needed here
 
 Node = dict[str, Any]

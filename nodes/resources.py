@@ -98,8 +98,10 @@ class LoopLoad:
     def __init__(
         self, clock: Callable[[], float] = time.monotonic, cpu: Callable[[], float] = time.thread_time
     ) -> None:
-        self._clock, self._cpu = clock, cpu
-        self._since, self._used = clock(), cpu()
+        self._clock = clock
+        self._cpu = cpu
+        self._since = clock()
+        self._used = cpu()
         self._is_high = False
 
     def is_high(self) -> bool:
@@ -108,5 +110,6 @@ class LoopLoad:
         if now - self._since >= WINDOW_S:
             used = self._cpu()
             self._is_high = used - self._used > HIGH_LOAD * (now - self._since)
-            self._since, self._used = now, used
+            self._since = now
+            self._used = used
         return self._is_high

@@ -8,7 +8,9 @@ import pytest
 
 from txstore.atomic.deadlocks import LockWait, find_cycle
 
-OLD, YOUNG, YOUNGEST = "01-a", "02-b", "03-c"
+OLD = "01-a"
+YOUNG = "02-b"
+YOUNGEST = "03-c"
 
 
 def waits(*found: tuple[str, str, str]) -> list[LockWait]:

@@ -160,7 +160,8 @@ def test_no_node_is_killed_unless_it_will_be_restarted(data_dir: DataDir) -> Non
         victim.find(data_dir, STATUS)
     program = "import sys; from txstore.server.launcher import up; lock = up.lock(up.DataDir(sys.argv[1]));"
     program += "print('locked', flush=True); sys.stdin.read()"
-    pipe, environment = subprocess.PIPE, {**os.environ, "TXSTORE_RESTART_S": "never"}
+    pipe = subprocess.PIPE
+    environment = {**os.environ, "TXSTORE_RESTART_S": "never"}
     command = [sys.executable, "-c", program, str(data_dir.path)]
     root = Path(__file__).parents[1]
     with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, cwd=root, text=True) as holder:

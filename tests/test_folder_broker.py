@@ -48,7 +48,8 @@ def test_messages_come_in_the_order_they_were_put(folder):
 @pytest.mark.long
 def test_a_constantly_polling_reader_gets_every_message_whole(folder):
     """kombu's own transport loses some, because a reader can see a file before it is written."""
-    count, received = 2_000, []
+    count = 2_000
+    received = []
     with connection(folder, polling_interval=0.001) as broker, broker.SimpleQueue("whole") as queue:
         writer = subprocess.Popen([sys.executable, "-c", WRITER, str(folder), str(count)], cwd=PROJECT)
         try:
@@ -102,7 +103,8 @@ def test_a_damaged_list_of_queues_is_rebuilt(folder, text, caplog):
 def test_a_message_is_synced_before_it_is_renamed(folder, monkeypatch):
     """A power loss therefore cannot leave an empty message. The folder is synced before `put` returns."""
     calls = []
-    fsync, rename = os.fsync, Path.rename
+    fsync = os.fsync
+    rename = Path.rename
 
     def recording_fsync(fd):
         calls.append("folder" if stat.S_ISDIR(os.fstat(fd).st_mode) else "file")

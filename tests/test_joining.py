@@ -52,7 +52,8 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 
 
 def node(*arguments: str) -> str:
-    output, before = io.StringIO(), (_umask(), dict(os.environ))
+    output = io.StringIO()
+    before = (_umask(), dict(os.environ))
     call_command("node", *arguments, stdout=output)
     assert (_umask(), dict(os.environ)) == before, "the command did not restore the umask and the environment"
     return output.getvalue()

@@ -42,7 +42,8 @@ def test_the_pins_fit_pyproject_and_those_of_the_product_have_no_test_tools() ->
 def app_settings(settings: Any) -> Any:
     """Returns the settings of another Django project."""
     del settings.STORE_CLIENT
-    settings.TXSTORE_NODES_AT, settings.TXSTORE_SECRET = "127.0.0.1:1,127.0.0.1:2", SECRET
+    settings.TXSTORE_NODES_AT = "127.0.0.1:1,127.0.0.1:2"
+    settings.TXSTORE_SECRET = SECRET
     return settings
 
 

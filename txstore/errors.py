@@ -105,31 +105,40 @@ class StoreError(Exception):
 class BadRequest(StoreError):
     """The request has invalid SQL, types, parameters or structure. Nothing happened, and a retry will fail too."""
 
-    status, code = 400, "bad_request"
+    status = 400
+    code = "bad_request"
 
 
 class NotSupported(BadRequest):
     """PostgreSQL supports this SQL, but this store does not. The message names the missing feature."""
 
-    code, sqlstate = "not_supported", "0A000"
+    code = "not_supported"
+    sqlstate = "0A000"
 
 
 class Conflict(StoreError):
     """The transaction was in a deadlock, was wounded, or timed out waiting for a lock. A retry can help."""
 
-    status, code, sqlstate, retryable = 409, "conflict", "40001", True
+    status = 409
+    code = "conflict"
+    sqlstate = "40001"
+    retryable = True
 
 
 class ConstraintViolation(StoreError):
     """A row violates a PRIMARY KEY (23505), NOT NULL (23502) or CHECK (23514) constraint."""
 
-    status, code, sqlstate = 409, "constraint", "23000"
+    status = 409
+    code = "constraint"
+    sqlstate = "23000"
 
 
 class ExpectationFailed(StoreError):
     """`expect_rows` was not met."""
 
-    status, code, sqlstate = 409, "expectation_failed", "02000"
+    status = 409
+    code = "expectation_failed"
+    sqlstate = "02000"
 
     @classmethod
     def of_rows(cls, expected: int, found: int, **fields: Any) -> ExpectationFailed:
@@ -139,21 +148,27 @@ class ExpectationFailed(StoreError):
 class TransactionAborted(StoreError):
     """The transaction was aborted. A fence is final, but an abort by its commit group while in doubt is `retryable`."""
 
-    status, code, sqlstate = 409, "aborted", "40000"
+    status = 409
+    code = "aborted"
+    sqlstate = "40000"
 
 
 class LockNotAvailable(StoreError):
     """A statement with NOWAIT met another transaction's lock, or a named lock was not free in time. Nothing happened,
     and the client never retries it."""
 
-    status, code, sqlstate = 409, "lock_not_available", "55P03"
+    status = 409
+    code = "lock_not_available"
+    sqlstate = "55P03"
 
 
 class LockLost(StoreError):
     """The lease of a named lock has expired or was released, so another may hold the lock. A fenced transaction did
     not happen. The release of such a lock raises this with the outcome HAPPENED, because its block has run."""
 
-    status, code, sqlstate = 409, "lock_lost", "55000"
+    status = 409
+    code = "lock_lost"
+    sqlstate = "55000"
 
     @classmethod
     def from_lease_check(cls, error: StoreError, lock: str) -> StoreError:
@@ -167,38 +182,50 @@ class LockLost(StoreError):
 class SnapshotTooOld(StoreError):
     """The requested time is older than the retained history. Nothing was changed; read at a later time."""
 
-    status, code, sqlstate = 409, "snapshot_too_old", "72000"
+    status = 409
+    code = "snapshot_too_old"
+    sqlstate = "72000"
 
 
 class Forbidden(StoreError):
     """The user may not do this, for example because another user owns the transaction. Nothing happened."""
 
-    status, code, sqlstate = 403, "forbidden", "42501"
+    status = 403
+    code = "forbidden"
+    sqlstate = "42501"
 
 
 class NotFound(StoreError):
     """The named object does not exist, such as an unknown path or an id from another cluster."""
 
-    status, code = 404, "not_found"
+    status = 404
+    code = "not_found"
 
 
 class TooLarge(StoreError):
     """The request is larger than a limit allows (docs/reference/limits.md); nothing happened."""
 
-    status, code, sqlstate = 413, "too_large", "54000"
+    status = 413
+    code = "too_large"
+    sqlstate = "54000"
 
 
 class KeyReused(StoreError):
     """The idempotency key (`Idempotency-Key`) belongs to another request. Nothing happened; use a new key."""
 
-    status, code, sqlstate = 422, "key_reused", "22023"
+    status = 422
+    code = "key_reused"
+    sqlstate = "22023"
 
 
 class TooManyRequests(StoreError):
     """The user has reached a limit that protects other users. Nothing happened. Wait for `info.detail["retry_after_s"]`
     seconds, or end other work."""
 
-    status, code, sqlstate, retryable = 429, "too_many_requests", "53400", True
+    status = 429
+    code = "too_many_requests"
+    sqlstate = "53400"
+    retryable = True
 
     def __init__(self, message: str, retry_after_s: int = 1, **fields: Any) -> None:
         super().__init__(message, **{"detail": {"retry_after_s": retry_after_s}, **fields})
@@ -207,25 +234,36 @@ class TooManyRequests(StoreError):
 class Unavailable(StoreError):
     """The cluster had no quorum, leader or capacity by the deadline. The request certainly did not happen."""
 
-    status, code, sqlstate, retryable = 503, "unavailable", "57P03", True
+    status = 503
+    code = "unavailable"
+    sqlstate = "57P03"
+    retryable = True
 
 
 class OutcomeUnknown(StoreError):
     """The answer was lost, and the transaction may have committed. Ask for the status of `info.transaction`."""
 
-    status, code, sqlstate, outcome = 504, "outcome_unknown", "08007", UNKNOWN
+    status = 504
+    code = "outcome_unknown"
+    sqlstate = "08007"
+    outcome = UNKNOWN
 
 
 class ResultsLost(StoreError):
     """The transaction is committed, but the answer with its rows was lost (only the Python client raises it)."""
 
-    status, code, sqlstate, outcome = 500, "results_lost", "08006", HAPPENED
+    status = 500
+    code = "results_lost"
+    sqlstate = "08006"
+    outcome = HAPPENED
 
 
 class AuthenticationFailed(StoreError):
     """A certificate is wrong, expired or revoked."""
 
-    status, code, sqlstate = 401, "unauthenticated", "28000"
+    status = 401
+    code = "unauthenticated"
+    sqlstate = "28000"
 
 
 class Corrupt(Exception):

@@ -17,7 +17,8 @@ Value = TypeVar("Value")
 
 def once(make: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
     """Wraps `make`, so that it runs once for each set of arguments, and never in two threads at once."""
-    lock, cached = threading.Lock(), functools.cache(make)
+    lock = threading.Lock()
+    cached = functools.cache(make)
 
     @functools.wraps(make)
     def value(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:

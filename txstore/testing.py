@@ -25,7 +25,8 @@ _FOR_DOWNLOADS = ("TXSTORE_CONDA_CHANNEL", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROX
 def temporary_cluster() -> Iterator[tuple[Path, str]]:
     """Yields its data directory and the port of its SQL server, and then deletes it. Raises ImproperlyConfigured."""
     with tempfile.TemporaryDirectory(prefix="txstore-scratch-") as folder, ExitStack() as stack:
-        data_dir, ports = Path(folder, "data"), dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
+        data_dir = Path(folder, "data")
+        ports = dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
         inherited = {name: value for name, value in os.environ.items() if name.upper() in _INHERITED + _FOR_DOWNLOADS}
         environment = {**inherited, **_import_path(), **TOPOLOGY, **ports, "TXSTORE_HOME": str(data_dir)}
         environment["TXSTORE_COMPILE"] = "0"  # compiling takes minutes, and would end with the cluster

@@ -110,7 +110,8 @@ class TxnScope:
 
     def rollback(self) -> None:
         """Rolls everything back. A failure is harmless, because the node rolls an idle transaction back itself."""
-        txn, self._txn = self._txn, None
+        txn = self._txn
+        self._txn = None
         if txn is not None:
             with suppress(StoreError):
                 txn.rollback()
@@ -219,7 +220,8 @@ def activate(scope: TxnScope) -> Iterator[None]:
 @contextmanager
 def _savepoint(scope: TxnScope) -> Iterator[Transaction]:
     """Runs a nested block behind a savepoint, and rolls back to it after an exception."""
-    name, hook_count = SAVEPOINT.format(scope.depth + 1), len(scope.commit_hooks)
+    name = SAVEPOINT.format(scope.depth + 1)
+    hook_count = len(scope.commit_hooks)
     scope.txn.savepoint(name)  # stays outside `try`, which could roll back to an older savepoint of this name
     scope.depth += 1
     try:

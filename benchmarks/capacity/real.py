@@ -60,9 +60,11 @@ def _run(cluster: LocalCluster, workload: str, clients: int, seconds: float) -> 
         load.go()
         time.sleep(seconds)
         load.pause()
-        end, used_s = time.monotonic(), {node: watch() for node, watch in watches.items()}
+        end = time.monotonic()
+        used_s = {node: watch() for node, watch in watches.items()}
         results = load.end()
-    count, failures = len(results.latencies(start, end)), sum(results.failures(start, end).values())
+    count = len(results.latencies(start, end))
+    failures = sum(results.failures(start, end).values())
     cpu_us = {node: each / count * 1e6 for node, each in used_s.items()}
     return CpuCost(workload, cpu_us, count / (end - start), failures, processes.is_compiled(cluster.processes[1].pid))
 

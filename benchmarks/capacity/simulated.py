@@ -60,7 +60,8 @@ class CountingCluster(SimCluster):
 
     def serve(self, requests: list[Request], gateways: list[Driver]) -> None:
         """Runs the requests, one at a time for each entry of `gateways`. Raises the error of any of them."""
-        waiting, replies = requests[::-1], list[Reply]()
+        waiting = requests[::-1]
+        replies = list[Reply]()
 
         def submit(driver: Driver) -> None:
             if waiting:
@@ -80,7 +81,8 @@ class CountingCluster(SimCluster):
 
 
 def measure(nodes: int, workloads: Iterable[str], count: int) -> Iterator[MessageCost]:
-    rows, rng = ROWS_PER_NODE * nodes, Random(SEED)
+    rows = ROWS_PER_NODE * nodes
+    rng = Random(SEED)
     with closing(CountingCluster(nodes)) as cluster:
         cluster.settle()
         drivers = cluster.drivers()

@@ -54,7 +54,8 @@ def main() -> int:
 
 def compare(connect: dict[str, Callable[[], CoordinationClient]], rounds: int, count: int) -> bool:
     """Prints the figures, and returns whether the targets are met."""
-    clients, received = {name: each() for name, each in connect.items()}, SimpleQueue[tuple[str, float]]()
+    clients = {name: each() for name, each in connect.items()}
+    received = SimpleQueue[tuple[str, float]]()
     locks, notifications = ({name: list[float]() for name in connect} for _ in range(2))
     numbers = map(str, itertools.count())
     for client in clients.values():
@@ -62,7 +63,8 @@ def compare(connect: dict[str, Callable[[], CoordinationClient]], rounds: int, c
 
     def notified(client: CoordinationClient) -> float:
         time.sleep(PAUSE_S)
-        text, started = next(numbers), time.perf_counter()
+        text = next(numbers)
+        started = time.perf_counter()
         client.notify(text)
         while (arrival := received.get(timeout=TIMEOUT_S))[0] != text:
             pass
@@ -100,7 +102,8 @@ def _show(title: str, seconds: dict[str, list[float]], percentile: int) -> float
 
 def _load(connect: Callable[[], CoordinationClient]) -> ExitStack:
     """Starts processes that write at a fixed rate until the block ends."""
-    stack, processes = ExitStack(), multiprocessing.get_context("spawn")
+    stack = ExitStack()
+    processes = multiprocessing.get_context("spawn")
     ready = processes.Barrier(WRITERS + 1)
     for _ in range(WRITERS):
         (writer := processes.Process(target=systems.write_steadily, args=(connect, ready), daemon=True)).start()

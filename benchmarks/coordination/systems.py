@@ -23,7 +23,9 @@ from tests.support.processes import die_with_parent
 from txstore.client import Cluster
 
 START_S = 60.0
-WRITERS, WRITES_PER_S, KEYS = 4, 200, 100
+WRITERS = 4
+WRITES_PER_S = 200
+KEYS = 100
 ZOOKEEPER = ["java", "-Xmx256m", "-cp", "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-nop.jar"]
 
 Listener = Callable[[str], None]
@@ -40,7 +42,8 @@ class CoordinationClient(Protocol):
 
 class Txstore:
     def __init__(self, addresses: str, secret: str, sql: dict[str, Any]) -> None:
-        self._cluster, self._sql = Cluster.connect(addresses, secret=secret), sql
+        self._cluster = Cluster.connect(addresses, secret=secret)
+        self._sql = sql
         self._sender = psycopg.connect(**sql, autocommit=True)
 
     def lock_and_release(self) -> None:
@@ -176,7 +179,8 @@ def etcd(directory: Path) -> Iterator[int]:
 @contextmanager
 def zookeeper(directory: Path) -> Iterator[int]:
     """Yields the port of one server."""
-    ports, commands = free_ports(9), []
+    ports = free_ports(9)
+    commands = []
     members = "".join(f"server.{n + 1}={HOST}:{ports[3 + n]}:{ports[6 + n]}\n" for n in range(3))
     for n in range(3):
         (data := directory / f"zookeeper{n}").mkdir()

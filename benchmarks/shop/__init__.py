@@ -16,7 +16,8 @@ from typing import Any
 from benchmarks.drivers import side_by_side
 from benchmarks.shop import pgbench, role
 
-CLIENTS, WINDOWS = 8, 3
+CLIENTS = 8
+WINDOWS = 3
 RATES = {
     "mix": "shop: the mix",
     "select_simple": "pgbench select-only, simple",

@@ -36,7 +36,8 @@ def configure(dsns: list[str]) -> None:
 
 def on_both(operation: Callable[..., Any], *arguments: Any) -> list[float]:
     """Returns the seconds of each side. Raises RuntimeError if their results differ."""
-    seconds, results = [], []
+    seconds = []
+    results = []
     for db in SIDES:
         started = time.monotonic()
         results.append(operation(db, *arguments))
@@ -66,7 +67,9 @@ def main() -> None:
         on_both(operations.raise_a_price)
         reports.append(on_both(operations.report))
     seconds["report"] = [statistics.median(side) for side in zip(*reports, strict=True)]
-    visitors, windows, window_s = [operations.Visitor(db) for db in SIDES], int(sys.argv[4]), float(sys.argv[5])
+    visitors = [operations.Visitor(db) for db in SIDES]
+    windows = int(sys.argv[4])
+    window_s = float(sys.argv[5])
     share_s = window_s / len(operations.MIX)
     latency_ms = {each.__name__: clients.median_ms(each, visitors, windows, share_s) for each in operations.MIX}
     rates, failed = clients.run_mix(visitors, windows, window_s)

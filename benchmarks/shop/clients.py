@@ -32,7 +32,8 @@ def median_ms(
 def run_mix(visitors: list[Visitor], windows: int, seconds: float) -> tuple[list[float], list[int]]:
     """Returns each side's successful operations per second, and the number of its failed ones."""
     _visitors[:] = visitors
-    rates, failed = [0.0, 0.0], [0, 0]
+    rates = [0.0, 0.0]
+    failed = [0, 0]
     connections.close_all()
     with multiprocessing.get_context("fork").Pool(CLIENTS) as pool:
         for window in range(1 + windows):
@@ -45,7 +46,8 @@ def run_mix(visitors: list[Visitor], windows: int, seconds: float) -> tuple[list
 
 
 def _visit(side: int, seconds: float, seed: str) -> tuple[float, int]:
-    visitor, started = _visitors[side], time.perf_counter()
+    visitor = _visitors[side]
+    started = time.perf_counter()
     visitor.rng.seed(seed)
     done = failed = 0
     while (elapsed := time.perf_counter() - started) < seconds:

@@ -47,7 +47,8 @@ class Visitor:
     """Does the operations of MIX on random rows among those that exist when it is created."""
 
     def __init__(self, db: str) -> None:
-        self.db, self.rng = db, Random(1)
+        self.db = db
+        self.rng = Random(1)
         self._ids = {
             each: list(each.objects.using(db).values_list("pk", flat=True)) for each in (Customer, Product, Order)
         }

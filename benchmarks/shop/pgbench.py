@@ -26,7 +26,9 @@ def initialize(dsn: str) -> float:
 
 def compare(dsns: list[str], name: str, clients: int, windows: int, seconds: float) -> tuple[list[float], list[int]]:
     """Returns each side's successful transactions per second, and the number of its failed ones."""
-    options, rates, failed = ["--no-vacuum", *WORKLOADS[name]], [0.0, 0.0], [0, 0]
+    options = ["--no-vacuum", *WORKLOADS[name]]
+    rates = [0.0, 0.0]
+    failed = [0, 0]
     for dsn in dsns:
         _run(dsn, *options, "--transactions=5")  # makes the plans
     for side, dsn in list(enumerate(dsns)) * windows:

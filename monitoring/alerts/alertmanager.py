@@ -39,7 +39,8 @@ def send(alerts: Sequence[Alert], now: datetime) -> None:
 
 
 def _payload(alert: Alert, now: datetime) -> dict[str, Any]:
-    check, ends_at = alert.check_name, alert.resolved_at or now + ALERT_TTL
+    check = alert.check_name
+    ends_at = alert.resolved_at or now + ALERT_TTL
     labels = {"alertname": alert_name(check), "check": check, "subject": alert.subject}
     return {
         "labels": labels | {"severity": SEVERITIES[alert.severity], "origin": ORIGIN},
@@ -75,7 +76,8 @@ def receive(report: WebhookPayload, now: datetime) -> None:
 
 
 def _store(reported: WebhookAlert, now: datetime) -> None:
-    existing, labels = Alert.objects.open().filter(fingerprint=reported.fingerprint), reported.labels
+    existing = Alert.objects.open().filter(fingerprint=reported.fingerprint)
+    labels = reported.labels
     message = _text(reported.annotations.get("summary") or reported.annotations.get("description", ""), 1_000)
     if reported.status == RESOLVED:
         for alert in existing:

@@ -18,7 +18,8 @@ from monitoring.checks.schedule import schedules
 from monitoring.models import Receiver
 
 LEASE = timedelta(minutes=1)
-RETRY_S, RETRY_MAX_S = 5, 60
+RETRY_S = 5
+RETRY_MAX_S = 60
 
 logger = logging.getLogger(__name__)
 
@@ -71,5 +72,7 @@ def _deliver(receiver: Receiver, channel: Channel, due: Sequence[Any], now: date
         receiver.failures, receiver.error = receiver.failures + 1, str(error)
         receiver.due_at = now + timedelta(seconds=min(RETRY_MAX_S, RETRY_S * receiver.failures))
     else:
-        receiver.failures, receiver.error, receiver.due_at = 0, "", now + channel.pause
+        receiver.failures = 0
+        receiver.error = ""
+        receiver.due_at = now + channel.pause
     receiver.save()

@@ -21,7 +21,8 @@ def update(check: str, subject_states: Mapping[str, SubjectState], at: datetime)
     """Updates the alerts of a check, in the transaction that has recorded its `subject_states`."""
     alerts = {each.subject: each for each in Alert.objects.internal().open().filter(check_name=check)}
     for subject, current in subject_states.items():
-        alert, latest = alerts.pop(subject, None), current.recent[-1]
+        alert = alerts.pop(subject, None)
+        latest = current.recent[-1]
         if is_bad(current.state):
             _upsert(alert, check, subject, current, FIRING, at)
         elif alert and alert.state == FIRING and current.state != OK:

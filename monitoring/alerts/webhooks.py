@@ -45,7 +45,8 @@ def notify(id: int) -> None:
     if not settings.NOTIFY_URL or (event := HealthEvent.objects.filter(pk=id).first()) is None:
         return
     # Earlier events that wait for a retry go first, or else an alert could arrive after its end.
-    unsent, now = _of_subject(event).filter(pk__lte=id, notified_at=None, is_muted=False), timezone.now()
+    unsent = _of_subject(event).filter(pk__lte=id, notified_at=None, is_muted=False)
+    now = timezone.now()
     with _subject_locks[event.check_name, event.subject]:
         for each in unsent.filter(at__gt=event.at - ORDERED_WITHIN).order_by("id"):
             if not should_notify(each.before, each.after):

@@ -76,7 +76,8 @@ def missing_node_sample(node: dict[str, Any]) -> CheckSample:
 
 def removed_node_samples(status: Status, previous: SubjectStates) -> list[CheckSample]:
     """Returns an `ok` sample for each removed node that still has another state."""
-    message, removed = "{} was removed from the cluster", map(node_name, status["gone"])
+    message = "{} was removed from the cluster"
+    removed = map(node_name, status["gone"])
     return [
         CheckSample(name, OK, message.format(name))
         for name in removed

@@ -21,7 +21,8 @@ from txstore.protocol.workload import CANARY_TABLE, CREATE_CANARY
 
 TABLE = CANARY_TABLE
 ROWS = 8
-BUDGET_S, STEP_S = 8.0, 3.0
+BUDGET_S = 8.0
+STEP_S = 3.0
 TABLE_EXISTS = "42P07"
 
 INSERT_ROWS = f"INSERT INTO {TABLE} (id, turns) VALUES " + ", ".join(f"(${at}, 0)" for at in range(1, ROWS + 1))

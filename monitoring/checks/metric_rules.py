@@ -21,8 +21,10 @@ from monitoring.promql import LATEST, Expression, Windows, gauge, increase, quan
 
 RECOVERY = 0.8  # A subject that is `warn` stays so until its value is below this share of the threshold.
 SCRAPE_AGE_MAX_S = 60
-ELECTIONS_S, ABORT_BASELINE_S = 300, 600
-FINISHED, ABORTS = "txstore_transactions_total", "txstore_aborts_total"
+ELECTIONS_S = 300
+ABORT_BASELINE_S = 600
+FINISHED = "txstore_transactions_total"
+ABORTS = "txstore_aborts_total"
 
 
 @dataclass(frozen=True)
@@ -52,7 +54,8 @@ class MetricCheck(Check):
         return {WARN: self.condition(1).promql[1:-1]}
 
     def evaluate(self, facts: MetricFacts, previous: SubjectStates) -> list[CheckSample]:
-        status, windows = facts.poll.status, facts.windows
+        status = facts.poll.status
+        windows = facts.windows
         measured = gauge("txstore_node_ready", "node").evaluate(windows)
         if status is None or not measured:
             return uniform_samples(previous, UNKNOWN, facts.poll.error or "no node has sent its metrics")
@@ -130,7 +133,9 @@ class Aborts(MetricCheck):
     jump_per_s: float = 15
 
     def condition(self, scale: float) -> Expression:
-        share, usual, aborts = _abort_share(LATEST), _abort_share(ABORT_BASELINE_S), rate(ABORTS, cause="!rolled_back")
+        share = _abort_share(LATEST)
+        usual = _abort_share(ABORT_BASELINE_S)
+        aborts = rate(ABORTS, cause="!rolled_back")
         is_high = (share >= self.warn_share * scale) & (aborts >= self.min_per_s * scale)
         has_jumped = (share >= self.jump_share * scale) >= usual * (self.jump_factor * scale)
         return is_high | (has_jumped & (aborts >= self.jump_per_s * scale))

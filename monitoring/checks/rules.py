@@ -30,7 +30,9 @@ from txstore.atomic import checks as database_checks
 from txstore.atomic.checks import DatabaseHealth, find_problems
 
 SELF_CHECK = "self_check"  # evaluated by its own checker (selfcheck/), not by a rule
-WATCHDOG, OVERDUE = "watch", "checks"  # the web server evaluates whether the checks run at all
+# the web server evaluates whether the checks run at all
+WATCHDOG = "watch"
+OVERDUE = "checks"
 PROGRAMS = ("worker", "beat")
 HEARTBEAT_TIMEOUT_S = 20.0  # worker and beat give a heartbeat four times as often
 STARTUP_GRACE_S = 60.0  # a busy machine needs this long to start them
@@ -85,7 +87,8 @@ class NodeAnswers(StatusCheck):
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
         for node in status["nodes"]:
-            name, boot = node["name"], node["boot"]
+            name = node["name"]
+            boot = node["boot"]
             subject_state = previous.get(name)
             before = subject_state.value if subject_state else None
             if not node["up"]:
@@ -113,7 +116,8 @@ class GroupLeader(StatusCheck):
         if not status["groups"]:
             yield CheckSample(CLUSTER, FAIL, "the cluster is not bootstrapped yet: its nodes have not all met")
         for group in status["groups"]:
-            name, leader = group["group"], group["leader"]
+            name = group["group"]
+            leader = group["leader"]
             if leader is None:
                 voters = len(group["members"])
                 up = sum(each["node"] in group["members"] and not each["stopped"] for each in group["replicas"])
@@ -197,7 +201,8 @@ class InDoubtAge(StatusCheck):
         return {WARN: f"{age} >= {self.warn_ms / 1_000}", FAIL: f"{age} >= {self.fail_ms / 1_000}"}
 
     def samples(self, status: Status, previous: SubjectStates) -> Iterator[CheckSample]:
-        count, oldest_ms = status["in_doubt"]["count"], status["in_doubt"]["oldest_ms"]
+        count = status["in_doubt"]["count"]
+        oldest_ms = status["in_doubt"]["oldest_ms"]
         state = level(oldest_ms, self.warn_ms, self.fail_ms)
         message = f"{count} in doubt, the oldest for {oldest_ms / 1000:g} s" if count else "none in doubt"
         yield CheckSample(CLUSTER, state, message, oldest_ms)
@@ -227,7 +232,8 @@ class DiskSpace(StatusCheck):
             if node["free_bytes"] is None:
                 yield missing_node_sample(node)
                 continue
-            free_mib, refusal = node["free_bytes"] / MIB, node.get("refusal")
+            free_mib = node["free_bytes"] / MIB
+            refusal = node.get("refusal")
             state = FAIL if refusal or free_mib < self.fail_mib else WARN if free_mib < self.warn_mib else OK
             message = f"refuses writes: {refusal}" if refusal else f"has {free_mib:,.0f} MiB free"
             yield CheckSample(node["name"], state, f"{node['name']} {message}", round(free_mib, 1))
@@ -260,9 +266,11 @@ class ClockDifference(StatusCheck):
             message = (
                 f"{node['name']} is {abs(ahead_ms)} ms {'ahead of' if ahead_ms > 0 else 'behind'} the median clock"
             )
-            state, jump = level(abs(ahead_ms), self.warn_ms, self.fail_ms), _clock_jump(status, node["node"])
+            state = level(abs(ahead_ms), self.warn_ms, self.fail_ms)
+            jump = _clock_jump(status, node["node"])
             if jump:
-                state, message = FAIL if state == FAIL else WARN, f"{message}; it was set {jump}"
+                state = FAIL if state == FAIL else WARN
+                message = f"{message}; it was set {jump}"
             yield CheckSample(node["name"], state, message, ahead_ms)
 
 

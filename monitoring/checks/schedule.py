@@ -7,8 +7,10 @@ from django_celery_beat.models import PeriodicTask
 
 from monitoring.checks.rules import SELF_CHECK
 
-CHECK_TASK, SELFCHECK_TASK = "monitoring.run_check", "monitoring.selfcheck"
-STALE_RUNS, STALE_MIN = 4, timedelta(seconds=30)
+CHECK_TASK = "monitoring.run_check"
+SELFCHECK_TASK = "monitoring.selfcheck"
+STALE_RUNS = 4
+STALE_MIN = timedelta(seconds=30)
 
 
 def schedules() -> dict[str, PeriodicTask]:

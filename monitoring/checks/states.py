@@ -15,7 +15,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-OK, UNKNOWN, WARN, FAIL = "ok", "unknown", "warn", "fail"
+OK = "ok"
+UNKNOWN = "unknown"
+WARN = "warn"
+FAIL = "fail"
 STATES = (OK, UNKNOWN, WARN, FAIL)  # from best to worst
 SEVERITY = {state: index for index, state in enumerate(STATES)}
 
@@ -81,7 +84,8 @@ def debounce(state: str, recent: Sequence[str], consecutive: int) -> str:
     """Moves the state as far as the last `consecutive` samples agree, once there are that many."""
     if len(recent) < consecutive:
         return state
-    best, worst = min(recent, key=SEVERITY.__getitem__), max(recent, key=SEVERITY.__getitem__)
+    best = min(recent, key=SEVERITY.__getitem__)
+    worst = max(recent, key=SEVERITY.__getitem__)
     return max(best, min(state, worst, key=SEVERITY.__getitem__), key=SEVERITY.__getitem__)
 
 
@@ -89,7 +93,8 @@ def apply_samples(
     subject_states: Mapping[str, SubjectState], samples: Iterable[CheckSample], now: datetime, consecutive: int
 ) -> tuple[dict[str, SubjectState], list[Transition]]:
     """Applies one sample to each subject of a check, and drops the subjects that have none."""
-    after, changes = {}, []
+    after = {}
+    changes = []
     for sample in samples:
         after[sample.subject], change = apply_sample(subject_states.get(sample.subject), sample, now, consecutive)
         if change is not None:

@@ -7,7 +7,9 @@ from typing import Any, NamedTuple
 from nodes.metrics.definitions import METRICS
 
 SOURCE = {"type": "prometheus", "uid": "${source}"}
-COLUMNS, WIDTH, HEIGHT = 3, 8, 8
+COLUMNS = 3
+WIDTH = 8
+HEIGHT = 8
 
 
 class Panel(NamedTuple):

@@ -5,7 +5,10 @@
 
 from typing import Any, NamedTuple
 
-ALL, AT_RISK, PARTLY, NOT_AT_ALL = "all", "at-risk", "partly", "not-at-all"
+ALL = "all"
+AT_RISK = "at-risk"
+PARTLY = "partly"
+NOT_AT_ALL = "not-at-all"
 ORACLE_GROUP = "c1"
 MAX_NAMES = 8
 
@@ -20,7 +23,8 @@ def availability(status: dict[str, Any] | None) -> Availability:
     """`status` is None if no node answers."""
     if status is None:
         return Availability(NOT_AT_ALL, "The store does not serve.", "No node answers this web server.")
-    groups, faults = status["groups"], _faults(status)
+    groups = status["groups"]
+    faults = _faults(status)
     if not groups:
         return Availability(NOT_AT_ALL, "The store does not serve.", "The cluster is still starting.")
     spare = {group["group"]: _spare_replicas(group) for group in groups}

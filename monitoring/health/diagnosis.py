@@ -172,9 +172,12 @@ def _live_finding(check: str, live: LiveSample, now: datetime) -> Finding:
 
 
 def _stored_finding(record: CheckRecord, subject: str, subject_state: SubjectState, now: datetime) -> Finding:
-    state, since, message = subject_state.state, min(subject_state.since, now), subject_state.message
+    state = subject_state.state
+    since = min(subject_state.since, now)
+    message = subject_state.message
     if record.is_stale and not is_anomaly(record.check, state):
-        state, since = UNKNOWN, now - timedelta(seconds=record.age_s or 0.0)
+        state = UNKNOWN
+        since = now - timedelta(seconds=record.age_s or 0.0)
         message = f"it has not been checked since; it was {subject_state.state}: {message}"
     elif subject_state.recent and SEVERITY[subject_state.recent[-1]] < SEVERITY[state]:
         message = f"{message}; the next results have to confirm it"

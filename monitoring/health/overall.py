@@ -87,7 +87,9 @@ def is_ready(found: HealthVerdict, poll: rules.StatusPoll) -> bool:
 
 def health() -> dict[str, Any]:
     """Returns the verdict with its reasons, and the state of each check and subject."""
-    poll, rows, last = collect.status(), schedules(), _last_results()
+    poll = collect.status()
+    rows = schedules()
+    last = _last_results()
     found = _diagnose(poll, timezone.now(), rows, last)
     return {
         "state": found.state,

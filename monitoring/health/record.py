@@ -89,7 +89,8 @@ def record(
             return []
         before = load_states(run.check)  # no other run can change them now, because SQLite has one writer
         if is_superseded:
-            samples, is_partial = [sample for sample in samples if sample.conclusive and sample.state == FAIL], True
+            samples = [sample for sample in samples if sample.conclusive and sample.state == FAIL]
+            is_partial = True
         after, changes = states.apply_samples(before, samples, run.at, consecutive)
         after = before | after if is_partial else after
         _save_states(run.check, before, after)
@@ -163,7 +164,8 @@ def redundant_ids(rows: Iterable[tuple[str, datetime, int, str]]) -> list[int]:
     worst: dict[tuple[str, datetime], tuple[int, int]] = {}
     removed = []
     for check, at, id, state in rows:
-        hour, severity = (check, _hour(at)), SEVERITY[state]
+        hour = (check, _hour(at))
+        severity = SEVERITY[state]
         if hour in worst and worst[hour][0] >= severity:
             removed.append(id)
             continue

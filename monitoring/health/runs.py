@@ -31,7 +31,8 @@ logger = logging.getLogger(__name__)
 def run_check(run_id: str, name: str, thresholds: Mapping[str, Any]) -> list[HealthEvent]:
     """Returns the resulting events. Raises ValueError for an unknown check."""
     after = record.last_id(name)
-    at, began = timezone.now(), time.monotonic()
+    at = timezone.now()
+    began = time.monotonic()
     samples, consecutive = _evaluate(name, thresholds, record.load_states(name))
     took_ms = round((time.monotonic() - began) * 1000)
     events = record.record(record.CheckRun(run_id, name, at, took_ms, after), samples, consecutive)

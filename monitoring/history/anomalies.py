@@ -12,7 +12,8 @@ from monitoring.history import baseline, series
 from monitoring.history.store import Period
 from monitoring.models import SeriesAnomaly
 
-FIRST_LISTED, NEWEST_LISTED = 12, 5
+FIRST_LISTED = 12
+NEWEST_LISTED = 5
 
 
 def detect(periods: dict[int, series.Values], at: int, width_s: int, start_of: Callable[[int], int]) -> Period:
@@ -20,11 +21,14 @@ def detect(periods: dict[int, series.Values], at: int, width_s: int, start_of: C
     number."""
     period = Period(periods[at])
     for name in series.names_in([period.values]):
-        min_change, values = series.chart_of(name).min_change, series.column(name, periods)
+        min_change = series.chart_of(name).min_change
+        values = series.column(name, periods)
         if min_change and (found := baseline.evaluate(values, at, min_change)):
-            period.lows[name], period.highs[name] = found.low, found.high
+            period.lows[name] = found.low
+            period.highs[name] = found.high
             if found.outliers:
-                since_s, until_s = start_of(found.outliers[0]), start_of(found.outliers[-1]) + width_s
+                since_s = start_of(found.outliers[0])
+                until_s = start_of(found.outliers[-1]) + width_s
                 value = median(values[time] for time in found.outliers)
                 new = SeriesAnomaly(
                     series=name, since_s=since_s, until_s=until_s, value=value, low=found.low, high=found.high

@@ -64,7 +64,8 @@ def table(scores: Mapping[str, Score]) -> Table:
     """Returns a row for each score, and one for their sum."""
     output = Table("series", "days", "alarms a day", "doublings found", "median minutes", "too small")
     for name, each in {**scores, "all": sum(scores.values(), Score())}.items():
-        days, found = f"{each.minutes / baseline.DAY:.1f}", f"{len(each.delays)} of {each.trials}"
+        days = f"{each.minutes / baseline.DAY:.1f}"
+        found = f"{len(each.delays)} of {each.trials}"
         delay = f"{median(each.delays):g}" if each.delays else "-"
         output.add_row(name, days, f"{each.alarms_a_day:.2f}", found, delay, str(each.too_small))
     return output

@@ -12,11 +12,14 @@ from typing import NamedTuple
 
 DAY = 1_440
 SEASONAL_OFFSETS = (DAY, 2 * DAY, 7 * DAY)
-SEASONAL_RADIUS, RECENT_POINTS = 30, 60
+SEASONAL_RADIUS = 30
+RECENT_POINTS = 60
 MIN_POINTS = 6  # a period with fewer values says nothing
-WINDOW_POINTS, MIN_OUTLIERS = 8, 7
+WINDOW_POINTS = 8
+MIN_OUTLIERS = 7
 RECOVERY_POINTS = 10  # an anomaly ends after this many usual values
-SPREAD, MARGIN = 2.0, 0.35
+SPREAD = 2.0
+MARGIN = 0.35
 
 
 class Baseline(NamedTuple):
@@ -40,7 +43,8 @@ def evaluate(series: Mapping[int, float], at: int, min_change: float) -> Baselin
         ranges.append(recent)
     if not ranges:
         return None
-    low, high = min(each[0] for each in ranges), max(each[1] for each in ranges)
+    low = min(each[0] for each in ranges)
+    high = max(each[1] for each in ranges)
     above = [time for time in window if series.get(time, high) > high]
     below = [time for time in window if series.get(time, low) < low]
     return Baseline(low, high, next((side for side in (above, below) if len(side) >= MIN_OUTLIERS), []))

@@ -8,7 +8,11 @@ from monitoring.checks.states import STATES
 from monitoring.promql import Vector, Window
 
 Values = dict[str, float]
-RATE, P50, P99, MAX, SUM = "rate", "p50", "p99", "largest", "sum"
+RATE = "rate"
+P50 = "p50"
+P99 = "p99"
+MAX = "largest"
+SUM = "sum"
 UNITS = {
     "rate": [(1, "/s")],
     "seconds": [(1, " s"), (0.001, " ms")],
@@ -135,7 +139,8 @@ def merged(periods: Sequence[Values]) -> Values:
 
 def title_of(series: str) -> str:
     """Returns a name such as "Lock waits on accounts" or "Aborts (wounded)"."""
-    chart, label = chart_of(series), label_of(series)
+    chart = chart_of(series)
+    label = label_of(series)
     if not label:
         return chart.title
     return f"{chart.title} on {label}" if chart.by in ("node", "table") else f"{chart.title} ({label})"

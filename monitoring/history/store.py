@@ -12,7 +12,11 @@ from django.db.models import QuerySet
 from monitoring.history.series import Values
 from monitoring.models import ClusterSnapshot, Rollup, SeriesAnomaly
 
-STEP, MINUTE, TEN_MINUTES, HOUR, DAY = 5, 60, 600, 3_600, 86_400
+STEP = 5
+MINUTE = 60
+TEN_MINUTES = 600
+HOUR = 3_600
+DAY = 86_400
 RETENTION_S = {STEP: HOUR, MINUTE: 14 * DAY, TEN_MINUTES: 14 * DAY, HOUR: 400 * DAY}
 MAX_ANOMALIES = 20_000
 

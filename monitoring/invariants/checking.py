@@ -26,11 +26,14 @@ from txstore.protocol import ids
 
 JITTER_S = 1.0  # beat's ticks vary a little, and a check that is almost due should not wait for the next one
 OVERDUE_S = 60
-SAMPLING_S, MIN_SNAPSHOTS, MAX_SNAPSHOTS = 10.0, 4, 200
+SAMPLING_S = 10.0
+MIN_SNAPSHOTS = 4
+MAX_SNAPSHOTS = 200
 MAX_VIOLATIONS = 20  # for each invariant
 
 logger = logging.getLogger(__name__)
-_checking, _searching = threading.Lock(), threading.Lock()
+_checking = threading.Lock()
+_searching = threading.Lock()
 
 
 def run() -> None:

@@ -8,7 +8,8 @@ from monitoring.models import EXPECTED_HELP
 
 Rows = list[list[Any]]
 
-ROWS_SHOWN, CHARACTERS_SHOWN = 20, 1_000
+ROWS_SHOWN = 20
+CHARACTERS_SHOWN = 1_000
 
 
 def parse(text: str) -> Rows:

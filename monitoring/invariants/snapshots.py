@@ -29,7 +29,9 @@ class SnapshotReader:
     """Reads one invariant from a cluster. All methods raise StoreError if the cluster does not answer."""
 
     def __init__(self, cluster: Cluster, query: str, expected: str) -> None:
-        self._cluster, self._query, self._expected = cluster, query, expectation.parse(expected)
+        self._cluster = cluster
+        self._query = query
+        self._expected = expectation.parse(expected)
         self._readings: dict[int, QueryResult] = {}
 
     def read(self, as_of: str = "", timeout_ms: int = QUERY_TIMEOUT_MS) -> QueryResult:

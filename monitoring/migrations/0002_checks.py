@@ -8,7 +8,8 @@ import json
 from django.db import migrations
 from django.utils import timezone
 
-RUN_CHECK, THIN = "monitoring.run_check", "monitoring.thin"
+RUN_CHECK = "monitoring.run_check"
+THIN = "monitoring.thin"
 CHECKS = {
     "node_answers": ("Check: node answers", 5, {"patience": 2}),
     "group_leader": ("Check: group has a leader", 5, {"patience": 2}),

@@ -7,7 +7,8 @@ import json
 from django.db import migrations
 from django.utils import timezone
 
-NAME, EVERY_S = "Check: databases", 10
+NAME = "Check: databases"
+EVERY_S = 10
 THRESHOLDS = {"patience": 2, "min_places": 25, "warn_s": 60, "fail_s": 600, "warn_newer_millions": 10}
 
 

@@ -7,7 +7,8 @@ import json
 from django.db import migrations, models
 from django.utils import timezone
 
-RUN_CHECK, SEND = "monitoring.run_check", "monitoring.send_alerts"
+RUN_CHECK = "monitoring.run_check"
+SEND = "monitoring.send_alerts"
 CHECKS = {
     "leader_changes": ("Check: leader changes", 10, {"patience": 2, "warn_elections": 5}),
     "lock_blocking": ("Check: blocking transaction", 5, {"patience": 2, "warn_s": 3}),
@@ -25,7 +26,8 @@ CHECKS = {
 
 def add(apps, schema_editor):
     def schedule(name, task, every_s, **arguments):
-        intervals, fields = apps.get_model("django_celery_beat", "IntervalSchedule").objects, {"period": "seconds"}
+        intervals = apps.get_model("django_celery_beat", "IntervalSchedule").objects
+        fields = {"period": "seconds"}
         interval = intervals.filter(every=every_s, **fields).first() or intervals.create(every=every_s, **fields)
         tasks = apps.get_model("django_celery_beat", "PeriodicTask").objects
         tasks.create(name=name, task=task, interval=interval, expire_seconds=2 * every_s, **arguments)

@@ -15,13 +15,17 @@ from monitoring.models import FIRING, PENDING, RESOLVED, Alert, Receiver
 from monitoring.pages import dashboard
 
 CSS_CLASSES = {FAIL: "bad", WARN: "busy", PENDING: "none", RESOLVED: "good"}
-MAX_OPEN, MAX_RESOLVED = 200, 30
-BEFORE_S, AFTER_S = 30 * 60, 5 * 60  # around the beginning of an alert, in which unusual values are listed
+MAX_OPEN = 200
+MAX_RESOLVED = 30
+# around the beginning of an alert, in which unusual values are listed
+BEFORE_S = 30 * 60
+AFTER_S = 5 * 60
 
 
 def list_context() -> dict[str, Any]:
     """Returns the verdict, the alerts in sections with the worst first, the silences, and the receivers."""
-    muter, active = Muter(timezone.now()), Alert.objects.open().order_by("severity", "id")
+    muter = Muter(timezone.now())
+    active = Alert.objects.open().order_by("severity", "id")
     sections = {
         "Firing": active.internal().filter(state=FIRING)[:MAX_OPEN],
         "Pending": active.filter(state=PENDING)[:MAX_OPEN],
@@ -47,7 +51,9 @@ def detail_context(alert: Alert) -> dict[str, Any]:
 
 def describe(alert: Alert, muter: Muter) -> dict[str, Any]:
     """Returns an alert with its links, and with sentences on its muting and acknowledgement, which may be ""."""
-    is_open, until, acknowledged = alert.state != RESOLVED, alert.acknowledged_until, ""
+    is_open = alert.state != RESOLVED
+    until = alert.acknowledged_until
+    acknowledged = ""
     if is_open and until and until > timezone.now():
         acknowledged = f"acknowledged by {alert.acknowledged_by} until {until:%Y-%m-%d %H:%M} UTC"
     return {

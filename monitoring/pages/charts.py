@@ -14,7 +14,11 @@ SHOWN_SECONDS = 120
 TICKS = 4
 
 # A phase is what a lane does between two steps. Each has its own colour in the timeline.
-RUN, LOCK, LOG, WAIT, DECIDE = "run", "lock", "log", "wait", "decide"
+RUN = "run"
+LOCK = "lock"
+LOG = "log"
+WAIT = "wait"
+DECIDE = "decide"
 PHASES = {
     RUN: "runs the statements",
     LOCK: "waits for a lock",
@@ -125,7 +129,8 @@ def _lane(node: int, group: str, steps: list[TraceStep], first: int, total: int)
     for step, following in itertools.pairwise(steps):
         phase = _PHASE_FROM.get(step.step)
         if phase is not None:
-            left, width = step.at_us - first, following.at_us - step.at_us
+            left = step.at_us - first
+            width = following.at_us - step.at_us
             message = f"{PHASES[phase]}: {format_duration(width)}"
             spans.append(
                 {"phase": phase, "left": _percent(left, total), "width": _percent(width, total), "message": message}

@@ -24,7 +24,8 @@ SPANS = {
     "14d": ("14 days", 14 * DAY),
 }
 RESOLUTIONS = {STEP: "5 seconds", MINUTE: "one minute", TEN_MINUTES: "ten minutes", HOUR: "one hour"}
-MAX_POINTS, MAX_LINES = 360, 8
+MAX_POINTS = 360
+MAX_LINES = 8
 INVALID_TIME = "That is not a time like 2026-03-14T02:15, so this page shows the present."
 
 
@@ -69,7 +70,8 @@ def _anomalous_points(times: list[int], width_s: int, since_s: int, until_s: int
 
 def _chart(name: str, names: list[str], periods: dict[int, Period], anomalous: dict[str, set[int]]) -> dict[str, Any]:
     """Prefers the series that were unusual for longest if there are too many."""
-    chart, values = series.CHARTS[name], {at: period.values for at, period in periods.items()}
+    chart = series.CHARTS[name]
+    values = {at: period.values for at, period in periods.items()}
     chart_series = sorted(
         (each for each in names if series.chart_of(each) is chart), key=lambda each: -len(anomalous[each])
     )
@@ -123,7 +125,8 @@ def _text(at_s: int) -> str:
 
 @staff_page
 def history_page(request: HttpRequest) -> HttpResponse:
-    span, (until_s, error) = _span(request), _time(request, "until")
+    span = _span(request)
+    (until_s, error) = _time(request, "until")
     until = "" if error else request.GET.get("until", "")
     frame = {"span": span, "spans": SPANS, "until": until, "error": error}
     return render_page(request, "monitoring/history", "History", charts(span, until_s) | frame, 400 if error else 200)

@@ -18,7 +18,8 @@ from monitoring.pages.guarded_admin import GuardedAdmin
 from txstore.errors import StoreError
 from txstore.protocol import ids
 
-MAX_INVARIANTS, VIOLATIONS_SHOWN = 100, 5
+MAX_INVARIANTS = 100
+VIOLATIONS_SHOWN = 5
 VALIDATION_TIMEOUT_MS = 500  # the admin holds a transaction of Django's database meanwhile
 STATES = {OK: "holds", UNKNOWN: "new", WARN: "not checked", FAIL: "broken"}
 

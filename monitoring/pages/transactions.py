@@ -75,7 +75,8 @@ def detail_context(trace: Trace) -> dict[str, Any]:
     """Returns everything that the page of one transaction shows."""
     transaction = trace.transaction
     node_steps = [step for step in trace.steps if step.node]
-    state, shards = _state(trace.status, transaction), _shards(node_steps)
+    state = _state(trace.status, transaction)
+    shards = _shards(node_steps)
     first = min((step.at_us for step in trace.steps), default=0)
     return {
         "short": short_id(trace.id),
@@ -176,7 +177,8 @@ def _shards(steps: list[TraceStep]) -> list[dict[str, Any]]:
         elif step.step == "unprepared":
             shard["vote"] = ""
         elif step.step == "released":
-            shard["vote"], shard["end"] = "yes, without an entry: it only read", "released"
+            shard["vote"] = "yes, without an entry: it only read"
+            shard["end"] = "released"
         elif step.step in ("turned down", "aborted") and not shard["vote"]:  # later steps only repeat the abort
             shard["vote"] = f"no: {step.detail.get('cause') or step.detail.get('reason')}"
         if step.step in ("ended", "committed", "aborted"):

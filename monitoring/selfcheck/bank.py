@@ -18,7 +18,9 @@ from monitoring.selfcheck.session import RecordingSession
 from monitoring.selfcheck.workloads import Workload
 from txstore.protocol.requests import Result, Statement
 
-ACCOUNTS, INITIAL_BALANCE, MAX_AMOUNT = 4, 100, 30
+ACCOUNTS = 4
+INITIAL_BALANCE = 100
+MAX_AMOUNT = 30
 
 
 class Transfer(NamedTuple):
@@ -71,7 +73,8 @@ class Bank(Workload):
     """The self-check's workload. It keeps many small books in one pair of tables, and the checker treats each ledger as
     a set. A read runs on a snapshot, or under locks if a transfer follows it."""
 
-    name, tables = "bank", {"accounts": "accounts", "ledger": "ledger"}
+    name = "bank"
+    tables = {"accounts": "accounts", "ledger": "ledger"}
     txns_per_key_set = 30
 
     def __init__(self, scratch: ScratchTables) -> None:
@@ -108,7 +111,8 @@ class Bank(Workload):
         return session.one_shot(operations, [statement for _, statement in steps], to_operations)
 
     def _read(self, book: int) -> list[tuple[MicroOp | None, Statement]]:
-        accounts, ledger = self.scratch.name("accounts"), self.scratch.name("ledger")
+        accounts = self.scratch.name("accounts")
+        ledger = self.scratch.name("ledger")
         return [
             (None, Statement(f"SELECT id, balance FROM {accounts} WHERE book = $1", [book], ACCOUNTS)),
             (
@@ -118,7 +122,8 @@ class Bank(Workload):
         ]
 
     def _transfer(self, session: RecordingSession, book: int) -> list[tuple[MicroOp | None, Statement]]:
-        accounts, ledger = self.scratch.name("accounts"), self.scratch.name("ledger")
+        accounts = self.scratch.name("accounts")
+        ledger = self.scratch.name("ledger")
         number, source, target, amount = Transfer.draw(session.value(), range(ACCOUNTS), session.rng, MAX_AMOUNT)
         add = f"UPDATE {accounts} SET balance = balance + $1 WHERE book = $2 AND id = $3"
         record = f"INSERT INTO {ledger} (book, id, source, target, amount) VALUES ($1, $2, $3, $4, $5)"

@@ -57,7 +57,8 @@ def run_and_save(
     if SelfCheck.objects.filter(run=run_id).exists():
         return SavedRun([], [])
     after = record.last_id(SELF_CHECK)
-    at, begun = timezone.now(), time.monotonic()
+    at = timezone.now()
+    begun = time.monotonic()
     results = _run_safely(cluster, options, progress)
     for result in results:
         if result.state == FAIL:
@@ -70,7 +71,8 @@ def run_and_save(
 
 def has_turn() -> bool:
     """One host runs the scheduled self-checks. Another takes over before their result is stale."""
-    now, row = timezone.now(), schedules().get(SELF_CHECK)
+    now = timezone.now()
+    row = schedules().get(SELF_CHECK)
     lifetime = ((row and stale_at(now, row)) or now + STALE_MIN) - now
     return peers.has_turn(SELF_CHECK, lifetime.total_seconds() / 2)
 

@@ -49,9 +49,12 @@ WORKLOADS: dict[str, type[Workload]] = {
     )
 }
 OUTCOMES = (HAPPENED, DID_NOT_HAPPEN, MAY_HAVE_HAPPENED)
-FINAL_READ_TIMEOUT_S, PAUSE_S, PROGRESS_EVERY_S = 30.0, 0.05, 0.5
+FINAL_READ_TIMEOUT_S = 30.0
+PAUSE_S = 0.05
+PROGRESS_EVERY_S = 0.5
 MAX_ANOMALIES = 20
-MAX_S, MAX_CLIENTS = 3600, 32
+MAX_S = 3600
+MAX_CLIENTS = 32
 
 Progress = Callable[[float, int], None]
 """Receives (elapsed seconds, transactions begun so far) while the workloads run."""
@@ -97,7 +100,8 @@ class WorkloadRunner:
     """Runs one workload with its clients. An extra client reads the final state."""
 
     def __init__(self, cluster: Cluster, scratch: ScratchTables, workload: Workload, clients: int) -> None:
-        self.workload, self.recorder = workload, HistoryRecorder()
+        self.workload = workload
+        self.recorder = HistoryRecorder()
         self.sessions = [
             RecordingSession(cluster, scratch, self.recorder, f"{workload.name} {number}", Random())
             for number in range(1, clients + 2)

@@ -18,9 +18,12 @@ from txstore.client import Cluster
 from txstore.errors import StoreError
 from txstore.protocol.requests import Result, Statement
 
-PREFIX, ORPHAN_AGE_S = "txstore_selfcheck_", 86_400
+PREFIX = "txstore_selfcheck_"
+ORPHAN_AGE_S = 86_400
 NAME = re.compile(rf"{PREFIX}([0-9a-f]{{8}})[0-9a-f]{{4}}_\w+")
-DDL_TIMEOUT_S, RETRY_TIMEOUT_S, PAUSE_S = 10.0, 30.0, 0.2
+DDL_TIMEOUT_S = 10.0
+RETRY_TIMEOUT_S = 30.0
+PAUSE_S = 0.2
 SCHEMAS = {
     "lists": "id BIGINT PRIMARY KEY, items TEXT NOT NULL",
     "registers": "id BIGINT PRIMARY KEY, value BIGINT",
@@ -91,7 +94,8 @@ class ScratchTables:
     # -- operations
 
     def statement(self, operation: MicroOp) -> Statement:
-        key, value = operation.key, operation.value
+        key = operation.key
+        value = operation.value
         assert isinstance(key, Key), "the keys of workloads are places"
         sql = SQL[operation.kind].format(self.name(key.table))
         if operation.kind == APPEND:
@@ -124,7 +128,11 @@ class RowSeeder:
 
     def __init__(self, scratch: ScratchTables, table: str, columns: str, rows: str, batch: int = 200) -> None:
         """`rows` is the VALUES text for one number, with `{0}` as its placeholder."""
-        self._scratch, self._table, self._columns, self._rows, self._batch = scratch, table, columns, rows, batch
+        self._scratch = scratch
+        self._table = table
+        self._columns = columns
+        self._rows = rows
+        self._batch = batch
         self._lock = threading.Lock()
         self._filled = 0
         self._idempotency_key = uuid4()

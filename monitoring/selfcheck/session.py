@@ -55,7 +55,11 @@ class RecordingSession:
     def __init__(
         self, cluster: Cluster, scratch: ScratchTables, recorder: HistoryRecorder, process: str, rng: Random
     ) -> None:
-        self.cluster, self.scratch, self.recorder, self.process, self.rng = cluster, scratch, recorder, process, rng
+        self.cluster = cluster
+        self.scratch = scratch
+        self.recorder = recorder
+        self.process = process
+        self.rng = rng
 
     def value(self) -> int:
         return self.recorder.value()
@@ -135,13 +139,15 @@ class RecordingTxn:
     """Records one attempt of an interactive transaction."""
 
     def __init__(self, session: RecordingSession, txn: Transaction) -> None:
-        self._session, self._txn = session, txn
+        self._session = session
+        self._txn = txn
         self.recorded = session.recorder.begin(session.process, [])
         self.commit_requested = False
 
     def execute(self, *operations: MicroOp) -> list[Any]:
         """Runs the operations in one round trip, and returns the values that they read or wrote."""
-        scratch, start = self._session.scratch, len(self.recorded.operations)
+        scratch = self._session.scratch
+        start = len(self.recorded.operations)
         self.recorded.operations += [
             each if each.kind in WRITES else each._replace(value=UNKNOWN_VALUE) for each in operations
         ]

@@ -59,8 +59,10 @@ class RowWorkload(Workload):
     """Works on lists or registers, with `size` of them per key set."""
 
     size = 3
-    columns, initial_row = "id, value", "({0}, NULL)"
-    READ, WRITE = VALUE, WRITE
+    columns = "id, value"
+    initial_row = "({0}, NULL)"
+    READ = VALUE
+    WRITE = WRITE
 
     def __init__(self, scratch: ScratchTables) -> None:
         super().__init__(scratch)
@@ -93,9 +95,12 @@ class SetWorkload(Workload):
 class ListAppend(RowWorkload):
     """Runs up to four appends and reads per one-shot or interactive transaction."""
 
-    name, tables = "list-append", {"lists": "lists"}
-    columns, initial_row = "id, items", "({0}, '')"
-    READ, WRITE = LIST, APPEND
+    name = "list-append"
+    tables = {"lists": "lists"}
+    columns = "id, items"
+    initial_row = "({0}, '')"
+    READ = LIST
+    WRITE = APPEND
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         kinds = (self.READ,) if session.rng.random() < 0.2 else (self.READ, self.WRITE, self.WRITE)
@@ -119,9 +124,12 @@ class ListAppend(RowWorkload):
 class Register(ListAppend):
     """Works like ListAppend on registers, and adds compare-and-set."""
 
-    name, tables = "register", {"registers": "registers"}
-    columns, initial_row = RowWorkload.columns, RowWorkload.initial_row
-    READ, WRITE = RowWorkload.READ, RowWorkload.WRITE
+    name = "register"
+    tables = {"registers": "registers"}
+    columns = RowWorkload.columns
+    initial_row = RowWorkload.initial_row
+    READ = RowWorkload.READ
+    WRITE = RowWorkload.WRITE
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         if session.rng.random() < 0.7:
@@ -139,7 +147,8 @@ class Register(ListAppend):
 class LongFork(RowWorkload):
     """Writes single registers. Readers of a whole key set must all see the writes in the same order."""
 
-    name, tables = "long-fork", {"fork": "registers"}
+    name = "long-fork"
+    tables = {"fork": "registers"}
     txns_per_key_set = 8
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
@@ -153,8 +162,10 @@ class LongFork(RowWorkload):
 class WriteSkew(RowWorkload):
     """Each transaction reads two registers and writes one."""
 
-    name, tables = "write-skew", {"skew": "registers"}
-    size, txns_per_key_set = 2, 6
+    name = "write-skew"
+    tables = {"skew": "registers"}
+    size = 2
+    txns_per_key_set = 6
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         keys = self.keys(key_set)
@@ -169,7 +180,8 @@ class WriteSkew(RowWorkload):
 class CausalReverse(SetWorkload):
     """Inserts blindly into two tables and reads both. A reader that sees a later row must see the earlier ones."""
 
-    name, tables = "causal-reverse", {"reverse_a": "sets", "reverse_b": "sets"}
+    name = "causal-reverse"
+    tables = {"reverse_a": "sets", "reverse_b": "sets"}
     txns_per_key_set = 30
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
@@ -184,7 +196,8 @@ class Predicate(SetWorkload):
     """Tests Adya's G2. A transaction inserts a row only if its key set has none in either table, so no key set may get
     two. In one table a key set spans many shards, and in the other it is on one."""
 
-    name, tables = "predicate", {"predicate_a": "sets", "predicate_b": "sets of one shard"}
+    name = "predicate"
+    tables = {"predicate_a": "sets", "predicate_b": "sets of one shard"}
     txns_per_key_set = 6
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
@@ -201,14 +214,17 @@ class Predicate(SetWorkload):
 class UniqueWorkload(SetWorkload):
     """Rows on different shards compete for one unique value, by INSERT, ON CONFLICT or UPDATE. Reads use the index."""
 
-    name, tables = "unique", {"claims": "claims"}
+    name = "unique"
+    tables = {"claims": "claims"}
     txns_per_key_set = 5
 
     def run_transaction(self, session: RecordingSession, key_set: int) -> None:
         if session.rng.random() < 0.25:
             self.final_read(session, key_set)
             return
-        (key,), id, table = self.keys(key_set), session.value(), self.scratch.name("claims")
+        (key,) = self.keys(key_set)
+        id = session.value()
+        table = self.scratch.name("claims")
         claim = MicroOp(INSERT, key, id)
         insert = self.scratch.statement(claim)
         variants = [

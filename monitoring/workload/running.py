@@ -12,7 +12,8 @@ from txstore.protocol import ids
 from txstore.protocol.workload import TxnLocks, Workload, owner_of
 
 FRESH_S = 0.5  # all viewers share one request to the nodes
-WAITING, UNLISTED = "waiting for a lock", "holding locks"
+WAITING = "waiting for a lock"
+UNLISTED = "holding locks"
 
 _running = CachedCall(lambda: collect.cluster().running())
 
@@ -68,7 +69,8 @@ def trees(response: Workload) -> list[list[WaitNode]]:
     found = []
     # Nodes answer at different moments, so waits can form a cycle. Its oldest member then serves as the root.
     for root in sorted(remaining.values(), key=lambda work: (bool(work.waits), -(work.age_ms or 0))):
-        tree, stack = list[WaitNode](), [(root.id, list[WaitNode]())]
+        tree = list[WaitNode]()
+        stack = [(root.id, list[WaitNode]())]
         while stack:
             id, ancestors = stack.pop()
             if (work := remaining.pop(id, None)) is not None:

@@ -34,7 +34,8 @@ ORDERS = {
     "total_s": "Total time", "calls": "Calls", "rows": "Rows", "mean_s": "Mean",
     "longest_s": "Longest", "aborts": "Aborts", "lock_wait_s": "Lock waits",
 }  # fmt: skip
-STATEMENTS, KEYS = 100, 5
+STATEMENTS = 100
+KEYS = 5
 MERGES = {"longest_s": max, "plan": lambda before, after: after or before}  # the other fields add up
 
 
@@ -125,7 +126,8 @@ def tables(interval: Interval, sizes: list[TableSize]) -> list[dict[str, Any]]:
         figures = Counter(rows=size.rows, bytes=size.bytes, history_bytes=size.history_bytes, measured=1)
         shards[size.table][size.shard] = figures
     for load in shard_loads(interval):
-        reads, writes = load["reads"], load["writes"]
+        reads = load["reads"]
+        writes = load["writes"]
         shards[load["table"]][load["shard"]].update(reads=reads, writes=writes, load=reads + writes)
     keys = defaultdict[str, list[dict[str, Any]]](list)
     for key in interval.of(KeyUsage).annotate(calls=Sum("calls")).order_by("-calls", "key")[:1_000]:

@@ -30,7 +30,8 @@ def initial_placement(
     where = {node: (localities or {}).get(node, Locality(node_name(node))) for node in range(1, planned + 1)}
 
     def crowding(others: Sequence[int], node: int) -> tuple[int, int]:
-        hosts, zones = [where[each].host for each in others], [where[each].zone for each in others]
+        hosts = [where[each].host for each in others]
+        zones = [where[each].zone for each in others]
         return hosts.count(where[node].host), zones.count(where[node].zone) if where[node].zone else 0
 
     order = sorted(where, key=lambda node: crowding(range(1, node), node))  # hosts and zones take turns

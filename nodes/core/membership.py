@@ -219,7 +219,9 @@ def remove_from_cluster(members: Members, node: int) -> Members:
     return replace(without(members, node), membership=remaining)
 
 
-ADD, REMOVE, REPLACE = "add", "remove", "replace"
+ADD = "add"
+REMOVE = "remove"
+REPLACE = "replace"
 ACTIONS = (ADD, REMOVE, REPLACE)
 
 
@@ -247,7 +249,9 @@ def apply_command(members: Members, command: MembershipCommand, nodes: Iterable[
 
 
 def _apply_add(members: Members, command: MembershipCommand, cluster_nodes: set[int]) -> Members | None:
-    descriptor, membership, name = command.descriptor, members.membership, node_name(command.node)
+    descriptor = command.descriptor
+    membership = members.membership
+    name = node_name(command.node)
     if not 1 <= command.node <= MAX_NODE:
         raise BadRequest(f"a node has a number from 1 to {MAX_NODE}, not {command.node}")
     if command.node in membership.removed:
@@ -267,7 +271,8 @@ def _apply_add(members: Members, command: MembershipCommand, cluster_nodes: set[
 def _apply_remove(
     members: Members, command: MembershipCommand, cluster_nodes: set[int], replicas: int
 ) -> Members | None:
-    node, membership = command.node, members.membership
+    node = command.node
+    membership = members.membership
     successor = command.successor if command.action == REPLACE else 0
     if node in membership.removed or membership.leaving.get(node) == successor:
         return None

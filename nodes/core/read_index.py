@@ -42,7 +42,8 @@ class ReadIndexQueue:
         for slot, tokens in ((0, self._leadership_checks), (read_slot, self._reads)):
             if tokens:
                 self._running.append((self.round, slot, tokens))
-        self._reads, self._leadership_checks = [], []
+        self._reads = []
+        self._leadership_checks = []
 
     def is_ready(self, acked_round: int, delivered_slot: int) -> bool:
         """Returns whether `confirmed` would return any token."""

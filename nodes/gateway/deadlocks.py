@@ -58,7 +58,8 @@ class DeadlockHandler:
             if each.held_locks and (each.is_busy or wait is not None):
                 edges += _claim_edges(each.held_locks, each.txn)
             if wait is not None:
-                kind, name = QUEUE if wait.is_queued else NAMED_LOCK, wait.name[:MAX_NAME_CHARACTERS].encode()
+                kind = QUEUE if wait.is_queued else NAMED_LOCK
+                name = wait.name[:MAX_NAME_CHARACTERS].encode()
                 for claim in _vertices(wait.holders):
                     edges.append(WaitEdge(GATEWAY, each.txn, each.priority, True, kind, claim, key=name))
         return edges
@@ -85,7 +86,8 @@ class DeadlockHandler:
         for edge in cycle:
             if ids.node_of(edge.waiter) == self._host.node:
                 if edge.kind == NAMED_LOCK:
-                    lock, statement = describe_named_lock(edge.key), ""
+                    lock = describe_named_lock(edge.key)
+                    statement = ""
                 else:
                     table = self._gateway.catalog.table_of(edge.table)
                     lock = "" if table is None else describe_lock(table, key_values(table, edge.key))

@@ -37,13 +37,16 @@ from txstore.protocol.messages import ChangesRequest, VersionsRequest
 from txstore.protocol.versions import CATALOG_SHARD, VersionsPage
 from txstore.protocol.workload import SYSTEM_PREFIX
 
-MAX_OPEN_PER_USER, MAX_OPEN = 64, 1_024  # requests at once; a program with the cluster secret has no limit
+# requests at once; a program with the cluster secret has no limit
+MAX_OPEN_PER_USER = 64
+MAX_OPEN = 1_024
 MAX_STREAMS = 12  # of one page; each takes a round
 
 
 class FeedServer:
     def __init__(self, gateway: Services) -> None:
-        self._gateway, self._catalog = gateway, gateway.catalog
+        self._gateway = gateway
+        self._catalog = gateway.catalog
         self._open: Counter[int] = Counter()  # by user
 
     def handle(self, request: ChangesRequest | VersionsRequest, callback: Callable[[Any], None]) -> Canceller:
@@ -58,7 +61,8 @@ class FeedServer:
         return lambda: task.cancel(Unavailable("the client has gone"))
 
     async def _versions(self, request: VersionsRequest) -> Any:
-        gateway, scan = self._gateway, request.scan
+        gateway = self._gateway
+        scan = request.scan
         if request.user:
             raise Forbidden("only the cluster's own programs may make backups; nothing happened")
         if not all(0 <= each <= as_of.MAX_TIMESTAMP for each in (scan.after, scan.until, *scan.tables)):
@@ -76,7 +80,8 @@ class FeedServer:
 
     async def _read_versions(self, request: VersionsRequest, ts: int, deadline: int) -> msgspec.Raw:
         """The fragment names locks on whole tables, so that its snapshot waits for the commits in flight."""
-        gateway, scan = self._gateway, request.scan
+        gateway = self._gateway
+        scan = request.scan
         locks = [Lock(id, b"", "S") for id in ([CATALOG_TABLE] if scan.shard == CATALOG_SHARD else scan.tables)]
         parts = {scan.shard: [Fragment(0, "", [], [], locks, writes=False, versions=scan)]}
         _, rows = await gateway.reads.read(parts, deadline, AsOf(ts=ts, is_recent=True), None, request.user)
@@ -96,7 +101,8 @@ class FeedServer:
         table = await self._readable_table(request, cursor, deadline)
         start = AsOf(ts=cursor.ts) if cursor else as_of.parse(request.after) or AsOf()
         after = await self._timestamp(start, deadline)
-        position, until = cursor or FeedPosition(after, table.id), None
+        position = cursor or FeedPosition(after, table.id)
+        until = None
         if (end := as_of.parse(request.until)) is not None:
             until = await self._timestamp(end, deadline)
             if until <= after:
@@ -158,7 +164,8 @@ class FeedServer:
 
     async def _table(self, request: ChangesRequest, position: FeedPosition | None, deadline: int) -> TableDef:
         """Returns the table from a catalog that is at least as new as the position."""
-        name, table = request.table, self._catalog.table_in(request.database, request.table)
+        name = request.table
+        table = self._catalog.table_in(request.database, request.table)
         if table is None or position is None or table.id != position.table:
             await self._gateway.statements.refresh_catalog(deadline)
             require_database(self._catalog.table, request.database)
@@ -177,7 +184,8 @@ class FeedServer:
 
     async def _read(self, request: ChangesRequest, position: FeedPosition, until: int | None, deadline: int) -> Any:
         """Reads streams until the page may be full, or the next one has other columns."""
-        gateway, shards = self._gateway, self._gateway.host.shards.names
+        gateway = self._gateway
+        shards = self._gateway.host.shards.names
         ts = until or await self._timestamp(AsOf(), deadline)
         table = await self._check_privileges(request, position, deadline)
         streams = self._catalog.lineage.streams(table, position, ts)

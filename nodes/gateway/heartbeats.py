@@ -45,7 +45,8 @@ class HeartbeatSender:
 
     def _hold_snapshots(self, requests: list[OneShotRequest | InteractiveTxn]) -> None:
         """A request learns its timestamp from its first round. Until then, only the read of that round knows it."""
-        snapshots, reads = self._gateway.snapshots, self._gateway.reads.running
+        snapshots = self._gateway.snapshots
+        reads = self._gateway.reads.running
         for request in requests:
             if request.snapshot_ts:
                 snapshots.hold(request.snapshot_ts)

@@ -93,7 +93,10 @@ class InteractiveTxn:
     def __init__(self, registry: InteractiveTxns, txn: bytes, priority: bytes) -> None:
         self._registry = registry
         self._host = host = registry.host
-        self.txn, self.id, self.priority, self.user = txn, ids.to_text(txn), priority, ids.owner_of(txn)
+        self.txn = txn
+        self.id = ids.to_text(txn)
+        self.priority = priority
+        self.user = ids.owner_of(txn)
         self.session = TxnSession(
             txn, priority, ids.commit_group_of(txn), host, on_lost=lambda refusal: self._on_outcome(Aborted(refusal))
         )
@@ -102,7 +105,8 @@ class InteractiveTxn:
         self._access = LockingAccess(host, self.session, self.record)
         self.begun_at = self.used_at = host.now
         self.last: list[Statement] = []  # the beginning of its current or last statements
-        self.seq, self.op = 0, RUN
+        self.seq = 0
+        self.op = RUN
         self.held_locks: list[str] = []  # like `lock_wait`, it comes from the last call
         self.lock_wait: NamedLockWait | None = None
         self.is_busy = self.is_done = self.skips_queue = self.only_waits = False
@@ -142,9 +146,13 @@ class InteractiveTxn:
     def call(self, message: TxnRequest, callback: Respond) -> None:
         if self.is_busy:  # the client rolls back because a statement takes too long
             self._respond(TransactionAborted("it was rolled back meanwhile", sqlstate="25P01"))
-        self.is_busy, self._is_numbered, self._waiting = True, message.seq > 0, [callback]
+        self.is_busy = True
+        self._is_numbered = message.seq > 0
+        self._waiting = [callback]
         if message.seq:
-            self.seq, self.op, self._last_response = message.seq, message.op, None
+            self.seq = message.seq
+            self.op = message.op
+            self._last_response = None
         try:
             self._dispatch(message, deadline_after(self._host.now, message.timeout_ms))
         except StoreError as error:
@@ -163,7 +171,8 @@ class InteractiveTxn:
         return ended
 
     def _dispatch(self, message: TxnRequest, deadline: int) -> None:
-        self.held_locks, self.lock_wait = message.held_locks, None
+        self.held_locks = message.held_locks
+        self.lock_wait = None
         self._access.returns_effects = message.op == RUN
         if message.op == RUN:
             self._refuse_if_failed("go back to a savepoint, or roll back")
@@ -191,7 +200,8 @@ class InteractiveTxn:
             self._rollback_to(message.name)
         elif message.op == WAIT:
             self.lock_wait = message.wait
-            skips_queue, self.skips_queue = self.skips_queue, False
+            skips_queue = self.skips_queue
+            self.skips_queue = False
             self._respond([Result(row_count=int(skips_queue))])
         else:
             raise BadRequest(f"{message.op} is not a known operation of a transaction")
@@ -205,9 +215,11 @@ class InteractiveTxn:
             response.info.transaction = response.info.transaction or self.id
         self.is_busy = False
         if self._is_numbered:
-            self._last_response, self._is_numbered = response, False
+            self._last_response = response
+            self._is_numbered = False
         self.used_at = self._host.now
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for callback in waiting:
             callback(response)
 
@@ -308,7 +320,8 @@ class InteractiveTxn:
         """After a failure, only a rollback can follow, so the statements have changed nothing."""
         self.session.abort_if_split(self._host.shards.retired)  # the node may have learnt of it meanwhile
         statistics = self._registry.gateway.statistics
-        bounds, seconds = statistics.current.pop(self.txn, []), (self._host.env.clock_us() - begun_us) / 1e6
+        bounds = statistics.current.pop(self.txn, [])
+        seconds = (self._host.env.clock_us() - begun_us) / 1e6
         if isinstance(results, StoreError) and missing_lock(results.info) is not None and not self.is_done:
             self._respond(results)  # the statement is undone, and will come again
             return
@@ -318,7 +331,8 @@ class InteractiveTxn:
         if self.is_done:
             return
         if isinstance(results, StoreError):
-            self._is_failed, results.info.retryable = True, False
+            self._is_failed = True
+            results.info.retryable = False
         self._respond(results)
 
     # -- savepoints
@@ -371,7 +385,8 @@ class InteractiveTxn:
             self._commit(deadline) if error is None else self._roll_back(error, ROLLED_BACK)
 
     def _commit(self, deadline: int) -> None:
-        attempts, shards = self._registry.attempts, last_steps(self.session)
+        attempts = self._registry.attempts
+        shards = last_steps(self.session)
         if not shards:
             self._end(Reply(self.id, COMMITTED, commit_ts=0, attempts=1, shards=[], results=[]))
             return
@@ -503,7 +518,8 @@ class InteractiveTxns:
         Task(self._begin(user, priority, only_waits, anchor), callback)
 
     async def _begin(self, user: int, priority: bytes, only_waits: bool, anchor: int) -> OpenTxnInfo:
-        node, constants = ids.node_name(self.host.node), self.host.constants
+        node = ids.node_name(self.host.node)
+        constants = self.host.constants
         if not self.host.is_ready:  # the client can turn to another node only before the transaction begins
             raise Unavailable(f"{node} is still copying the catalog; nothing happened")
         await self.attempts.fetch_timestamp(deadline_after(self.host.now, BEGIN_MS))

@@ -107,8 +107,11 @@ class OneShotRequest:
         self.request = request
         self.user = user
         self.id = ""  # the id of the newest attempt
-        self.kind, self.begun_us = "write", gateway.host.env.clock_us()
-        self.read_id, self.begun_at = "", gateway.host.now  # for the list of running work
+        self.kind = "write"
+        self.begun_us = gateway.host.env.clock_us()
+        # for the list of running work
+        self.read_id = ""
+        self.begun_at = gateway.host.now
         self.bounds: list[BoundStatement] = []
         self.task: Task | None = None
         self.on_attempt: Callable[[str], None] | None = None  # gets each id before any of its messages leaves
@@ -257,7 +260,8 @@ class OneShotRequest:
 
     def _needs_locks(self) -> bool:
         """Raises BadRequest if the options of the request contradict its statements."""
-        request, newest_ts = self.request, self._gateway.attempts.newest_ts
+        request = self.request
+        newest_ts = self._gateway.attempts.newest_ts
         reads_only = not request.conditions and all(bound.reads_only for bound in self.bounds)
         if request.conditions and self.bounds[0].kind == DDL:
             raise NotSupported("a schema change with a fence")
@@ -317,7 +321,9 @@ class OneShotRequest:
         return ts
 
     async def _read(self, catalog_ts: int) -> Reply:
-        request, gateway, self.kind = self.request, self._gateway, "read"
+        request = self.request
+        gateway = self._gateway
+        self.kind = "read"
         staleness = (
             StalenessBound(request.max_staleness_ms, request.session_token) if request.max_staleness_ms else None
         )
@@ -426,7 +432,8 @@ class OneShotRequest:
     async def _try_single_round(self) -> AttemptOutcome | None:
         """Returns None if nothing has happened, and the request needs steps. So does every retry, which is known by its
         priority, because a client may have sent it."""
-        bound, request = self.bounds[0], self.request
+        bound = self.bounds[0]
+        request = self.request
         if bound.gathered is None or self._priority or len(self.bounds) > 1 or request.conditions or request.key:
             return None
         self._round = single = await single_round(self._gateway, bound, bound.gathered, self._deadline)
@@ -468,13 +475,15 @@ class OneShotRequest:
     async def _attempt(self, parts: dict[str, list[Fragment]], work: TxnBody | None) -> AttemptOutcome:
         """Runs the commit protocol once, under a new id (nodes/core/txn/gateway/attempt.py). The attempt sends `parts`
         to the shards, or else lets `work` run its steps first."""
-        attempts, host = self._gateway.attempts, self._host
+        attempts = self._gateway.attempts
+        host = self._host
         if not attempts.has_recent_timestamp() or (
             work is not None and not (self._priority and priorities.has_timestamp(self._priority))
         ):
             await attempts.fetch_timestamp(self._deadline)
         needs_votes = len(parts) != 1 if self._round is None else self._round.needs_votes
-        commit_group, deadline = attempts.choose_coordinator() if needs_votes else next(iter(parts)), self._deadline
+        commit_group = attempts.choose_coordinator() if needs_votes else next(iter(parts))
+        deadline = self._deadline
         if self._idempotency_key is not None:
             commit_group = ids.commit_group_of_key(self._idempotency_key.key, host.coordinators)
             deadline = host.now + int((deadline - host.now) * IDEMPOTENT_TIME_SHARE)
@@ -564,7 +573,8 @@ class OneShotRequest:
 
     def _record_outcome(self, record: AttemptRecord, outcome: AttemptOutcome) -> None:
         """Records the end of an attempt for its trace, its status and the counters."""
-        attempts, host = self._gateway.attempts, self._host
+        attempts = self._gateway.attempts
+        host = self._host
         if isinstance(outcome, Committed):
             host.counts.add(activity.COMMITTED)
             host.trace.end(record, COMMITTED, outcome.commit_ts)
@@ -576,10 +586,13 @@ class OneShotRequest:
             host.trace.end(record, ABORTED, code=TransactionAborted.code, cause=NEEDS_STEPS)
             attempts.remember_outcome(record.txn, ABORTED, NEEDS_STEPS)
         else:
-            code, message, cause = "aborted", "an earlier request under the same key has its outcome", KEY_TAKEN
+            code = "aborted"
+            message = "an earlier request under the same key has its outcome"
+            cause = KEY_TAKEN
             if not isinstance(outcome, KeyConflict):
                 error, cause = attempts.failure(outcome, self._may_read)
-                code, message = error.info.code, error.info.message
+                code = error.info.code
+                message = error.info.message
             host.counts.abort(cause)
             self._gateway.statistics.record_abort(self.bounds, self.user)
             host.trace.end(record, ABORTED, code=code, cause=message)

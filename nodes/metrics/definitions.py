@@ -10,8 +10,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-COUNTER, GAUGE, HISTOGRAM = "counter", "gauge", "histogram"
-NODE, WEB = "node", "web"
+COUNTER = "counter"
+GAUGE = "gauge"
+HISTOGRAM = "histogram"
+NODE = "node"
+WEB = "web"
 
 
 class Metric(NamedTuple):

@@ -31,7 +31,8 @@ class MetricsEndpoint:
     """Calls `collect` on `node_loop`. A node whose loop hangs therefore fails its scrapes."""
 
     def __init__(self, collect: Callable[[], list[Sample]], node_loop: asyncio.AbstractEventLoop) -> None:
-        self._collect, self._node_loop = collect, node_loop
+        self._collect = collect
+        self._node_loop = node_loop
         self._text: asyncio.Task[bytes] | None = None
         self._stale_at = 0.0
 
@@ -58,16 +59,19 @@ class MetricsEndpoint:
     async def _respond(self, accepted: socket.socket) -> None:
         with closing(accepted), suppress(OSError):
             async with asyncio.timeout(TIMEOUT_S):
-                status, body = "404 Not Found", b"This port answers only GET /metrics.\n"
+                status = "404 Not Found"
+                body = b"This port answers only GET /metrics.\n"
                 if (await _read_request(accepted)).startswith((b"GET /metrics ", b"GET /metrics?")):
-                    status, body = "200 OK", await self._recent_text()
+                    status = "200 OK"
+                    body = await self._recent_text()
                 head = f"HTTP/1.0 {status}\r\nContent-Type: {CONTENT_TYPE}\r\nContent-Length: {len(body)}\r\n\r\n"
                 await asyncio.get_running_loop().sock_sendall(accepted, head.encode() + body)
 
     async def _recent_text(self) -> bytes:
         now = asyncio.get_running_loop().time()
         if self._text is None or (self._text.done() and now >= self._stale_at):
-            self._text, self._stale_at = asyncio.create_task(self._new_text()), now + CACHE_S
+            self._text = asyncio.create_task(self._new_text())
+            self._stale_at = now + CACHE_S
         return await asyncio.shield(self._text)
 
     async def _new_text(self) -> bytes:

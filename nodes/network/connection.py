@@ -45,7 +45,8 @@ from txstore.protocol.handshake import (
 from txstore.protocol.ids import node_name
 from txstore.protocol.tls import TlsSession
 
-MAX_LOG_LINES, LOG_PERIOD_S = 20, 10.0
+MAX_LOG_LINES = 20
+LOG_PERIOD_S = 10.0
 _NO_CERTIFICATE = Certificate("")
 _KEEPALIVE = ((socket.TCP_KEEPIDLE, 10), (socket.TCP_KEEPINTVL, 5), (socket.TCP_KEEPCNT, 3))
 
@@ -63,7 +64,9 @@ class ThrottledLog:
         if now - self._began_at >= LOG_PERIOD_S:
             if self._suppressed:
                 self._log.warning("%d more connections were closed for such reasons", self._suppressed)
-            self._began_at, self._logged, self._suppressed = now, 0, 0
+            self._began_at = now
+            self._logged = 0
+            self._suppressed = 0
         if self._logged < MAX_LOG_LINES:
             self._logged += 1
             self._log.warning("%s", message)
@@ -195,7 +198,9 @@ class Connection(asyncio.Protocol):
     # -- for the owner
     def deliver_to(self, decode: Callable[[bytes], object], deliver: Callable[[Any], None], limit: int) -> None:
         """Starts to decode and deliver frames of up to `limit` bytes."""
-        self._decode, self._deliver, self._frame_decoder.limit = decode, deliver, limit
+        self._decode = decode
+        self._deliver = deliver
+        self._frame_decoder.limit = limit
 
     def flush(self) -> None:
         """Sends all queued messages in one write."""

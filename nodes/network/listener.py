@@ -23,7 +23,8 @@ from nodes.network.connection import Connection
 
 BACKLOG = 1024
 ACCEPT_BATCH = 32  # the most connections accepted in one turn of the loop
-RESERVED_FOR_FILES, RESERVED_FOR_NODES = 48, 24
+RESERVED_FOR_FILES = 48
+RESERVED_FOR_NODES = 24
 PAUSE_S = 0.1
 LOG_EVERY_S = 10.0
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
@@ -132,4 +133,5 @@ class Listener:
         self._rejected += 1
         if time.monotonic() - self._logged_at >= LOG_EVERY_S:
             self._log.warning("%d connections turned away: too many wait for their handshake", self._rejected)
-            self._logged_at, self._rejected = time.monotonic(), 0
+            self._logged_at = time.monotonic()
+            self._rejected = 0

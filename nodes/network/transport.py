@@ -82,20 +82,27 @@ class Transport(ConnectionOwner):
         rng: random.Random | None = None,
     ) -> None:
         self.limits = limits or ConnectionLimits()
-        self.log, self.throttled_log = log, ThrottledLog(log)
+        self.log = log
+        self.throttled_log = ThrottledLog(log)
         self.incarnations: dict[int, bytes] = {}  # from each peer's newest connection
         self.removed: set[int] = set()
         self.on_removed: Callable[[], None] = lambda: None
         self.on_rebuilt: Callable[[], None] = lambda: None  # a peer's cluster was rebuilt from this node's
         self.sent_bytes = self.received_bytes = 0
-        self._node, self._listen = node, listen
+        self._node = node
+        self._listen = listen
         self._addresses = {peer: address for peer, address in sorted(addresses.items()) if peer != node}
         self._credential = credential
         self._check_revocation = check_revocation
-        self._cluster_id, self._incarnation = cluster_id, incarnation
-        self._decode, self._decode_client = decode, decode_client or decode
-        self._on_peer_message, self._on_peer_up, self._on_peer_lost = on_peer_message, on_peer_up, on_peer_lost
-        self._on_client_message, self._on_client_lost = on_client_message, on_client_lost
+        self._cluster_id = cluster_id
+        self._incarnation = incarnation
+        self._decode = decode
+        self._decode_client = decode_client or decode
+        self._on_peer_message = on_peer_message
+        self._on_peer_up = on_peer_up
+        self._on_peer_lost = on_peer_lost
+        self._on_client_message = on_client_message
+        self._on_client_lost = on_client_lost
         self._rng = rng or random.Random()
         self._connections: dict[Connection, None] = {}  # all connections, oldest first
         self._outgoing: dict[int, Connection] = {}
@@ -105,7 +112,8 @@ class Transport(ConnectionOwner):
         self._clients_to_flush: list[Connection] = []
         self._peers_to_flush: list[Connection] = []
         self._is_flush_due = self._is_started = self._is_stopped = False
-        self._listener, self.clients = Listener(partial(Connection, self), self.limits.unauthenticated, log), 0
+        self._listener = Listener(partial(Connection, self), self.limits.unauthenticated, log)
+        self.clients = 0
         self._clients_of: Counter[int] = Counter()  # by the user of an application, or 0
         self._retry_now: dict[int, asyncio.Event] = {}
         self._diallers: dict[int, asyncio.Task[None]] = {}
@@ -161,8 +169,10 @@ class Transport(ConnectionOwner):
     def flush(self) -> None:
         """Writes the queued frames now, clients first, instead of at the end of this turn of the loop."""
         self._is_flush_due = False
-        clients, self._clients_to_flush = self._clients_to_flush, []
-        peers, self._peers_to_flush = self._peers_to_flush, []
+        clients = self._clients_to_flush
+        self._clients_to_flush = []
+        peers = self._peers_to_flush
+        self._peers_to_flush = []
         for connection in clients:
             connection.flush()
         for connection in peers:
@@ -219,7 +229,8 @@ class Transport(ConnectionOwner):
             self._refuse_if_full(connection)
 
     def check_node(self, connection: Connection, peer: Introduction) -> None:
-        name, cluster = node_name(peer.node), self._cluster_id()
+        name = node_name(peer.node)
+        cluster = self._cluster_id()
         if is_rebuilt_from(peer.cluster, cluster):
             self.on_rebuilt()
         if peer.cluster and cluster and peer.cluster != cluster:
@@ -234,7 +245,8 @@ class Transport(ConnectionOwner):
         if self.clients >= self.limits.clients:
             message = f"{node_name(self._node)} has {self.clients} connections of clients, which is the limit"
             raise TemporaryRefusal(message)
-        user, free = connection.certificate.user, self.limits.clients - self.clients
+        user = connection.certificate.user
+        free = self.limits.clients - self.clients
         if user and self._clients_of[user] >= free:  # it may take half of what the others leave
             message = f"{node_name(self._node)} has {self._clients_of[user]} connections of this application"
             raise TemporaryRefusal(f"{message}, and keeps the rest for others")

@@ -30,22 +30,33 @@ from txstore.protocol.requests import FIRST_TYPE_ID
 MALFORMED = "22P03"
 
 _EPOCH = datetime(2000, 1, 1)  # noqa: DTZ001 (a TIMESTAMPTZ counts from this time in UTC)
-_MICROSECOND, _DAY, _CYCLE = timedelta(microseconds=1), timedelta(days=1), timedelta(days=146_097)
+_MICROSECOND = timedelta(microseconds=1)
+_DAY = timedelta(days=1)
+_CYCLE = timedelta(days=146_097)
 _SPECIAL_NUMERICS = {"NaN": 0xC000, "Infinity": 0xD000, "-Infinity": 0xF000}
 _INTERVAL = re.compile(r"(?:(\S+) years? ?)?(?:(\S+) mons? ?)?(?:(\S+) days? ?)?(?:([+-]?)(\d+):(\d+):(\S+))?")
 _INFINITE_INTERVALS = {"infinity": (2**63 - 1, 2**31 - 1, 2**31 - 1), "-infinity": (-(2**63), -(2**31), -(2**31))}
 _ARRAY_TOKEN = re.compile(r'[{}]|"(?:[^"\\]|\\.)*+"|[^{},"]++', re.S)
 _ESCAPED = re.compile(r"\\(.)", re.S)
-_EMPTY, _HAS_LOWER, _HAS_UPPER, _NO_LOWER, _NO_UPPER = 1, 2, 4, 8, 16  # the flags of a range
+# the flags of a range
+_EMPTY = 1
+_HAS_LOWER = 2
+_HAS_UPPER = 4
+_NO_LOWER = 8
+_NO_UPPER = 16
 _RANGES = {3904: 23, 3906: 1700, 3908: 1114, 3910: 1184, 3912: 1082, 3926: 20}
 _MULTIRANGES = {4451: 3904, 4532: 3906, 4533: 3908, 4534: 3910, 4535: 3912, 4536: 3926}
 _RANGE = re.compile(r"[\[(][^\])]*+.")
 _FIELD = re.compile(r'((?>"[^"]*+")++|[^,)]*+)[,)]')
 _DOUBLED = re.compile(r'(["\\])\1')
-_TEXTS, _JSONB = (18, 19, 25, 114, 142, 1042, 1043, types.VOID), 3802
+_TEXTS = (18, 19, 25, 114, 142, 1042, 1043, types.VOID)
+_JSONB = 3802
 _SAME_LAYOUTS = {"citext": types.TEXT, **dict.fromkeys(("ltree", "lquery", "ltxtquery"), _JSONB)}
 _HSTORE_PART = re.compile(r'"((?:[^"\\]|\\.)*+)"|NULL', re.S)
-_MAX_DIMENSIONS, _MAX_ZEROS, _MAX_GROWTH, _MAX_CHARACTERS = 6, 100, 10, MAX_ROW_BYTES
+_MAX_DIMENSIONS = 6
+_MAX_ZEROS = 100
+_MAX_GROWTH = 10
+_MAX_CHARACTERS = MAX_ROW_BYTES
 
 
 class BinaryCodec(NamedTuple):
@@ -143,11 +154,13 @@ def _unpack_numeric(data: bytes) -> str:
         return special
     if sign not in (0, 0x4000) or max(digits, default=0) > 9999:
         raise ValueError("the sign or a digit is invalid")
-    decimal_digits, exponent = "".join([f"{digit:04}" for digit in digits]), 4 * (weight + 1 - count)
+    decimal_digits = "".join([f"{digit:04}" for digit in digits])
+    exponent = 4 * (weight + 1 - count)
     if scale or exponent < 0:  # the last digit must be the last one that is shown
         if (zeros := exponent + scale if digits else 0) > _MAX_ZEROS:
             raise NotSupported(f"a binary NUMERIC that ends in over {_MAX_ZEROS} zeros: send it as text")
-        decimal_digits, exponent = decimal_digits + "0" * zeros if zeros >= 0 else decimal_digits[:zeros], -scale
+        decimal_digits = decimal_digits + "0" * zeros if zeros >= 0 else decimal_digits[:zeros]
+        exponent = -scale
     return f"{'-' if sign else ''}{decimal_digits or 0}e{exponent}"
 
 
@@ -169,7 +182,8 @@ def _too_long() -> TooLarge:
 
 def _join_limited(texts: Iterable[str], data: bytes) -> str:
     """Joins the parts of the value `data`. Each level of nesting doubles their quotes, so it limits their length."""
-    found, room = [], min(_MAX_GROWTH * len(data), _MAX_CHARACTERS)
+    found = []
+    room = min(_MAX_GROWTH * len(data), _MAX_CHARACTERS)
     for text in texts:
         if (room := room - len(text)) < 0:
             raise _too_long()
@@ -214,7 +228,9 @@ def _unpack_multirange(element: BinaryCodec, data: bytes) -> str:
 
 
 def _pack_array(oid: int, element: BinaryCodec, text: str) -> bytes:
-    start, values, depth = text.index("{"), list[bytes | None](), 0
+    start = text.index("{")
+    values = list[bytes | None]()
+    depth = 0
     counts = [0] * (_MAX_DIMENSIONS + 2)  # of the lists or values that begin at each depth
     for token in (each[0] for each in _ARRAY_TOKEN.finditer(text, start)):  # findall would keep the GIL
         counts[depth] += token != "}"
@@ -236,7 +252,9 @@ def _oid_mismatch(actual: int, oid: int) -> bool:
 
 def _unpack_array(oid: int, element: BinaryCodec, data: bytes) -> str:
     fields = MessageReader(data, MALFORMED)
-    dimensions, _, actual = fields.integer(), fields.integer(), fields.integer()
+    dimensions = fields.integer()
+    _ = fields.integer()
+    actual = fields.integer()
     if not 0 <= dimensions <= _MAX_DIMENSIONS or _oid_mismatch(actual, oid):
         raise ValueError("the dimensions or the type of the elements are wrong")
     shape = [(fields.integer(), fields.integer()) for _ in range(dimensions)]
@@ -255,7 +273,8 @@ def _unpack_array(oid: int, element: BinaryCodec, data: bytes) -> str:
 
 
 def _pack_record(fields: Sequence[tuple[int, BinaryCodec]], text: str) -> bytes:
-    parts, values = [len(fields).to_bytes(4, "big")], _FIELD.finditer(text, 1) if fields else ()
+    parts = [len(fields).to_bytes(4, "big")]
+    values = _FIELD.finditer(text, 1) if fields else ()
     for (oid, codec), found in zip(fields, values, strict=True):
         value = _DOUBLED.sub(r"\1", found[1][1:-1]) if found[1].startswith('"') else found[1] or None
         parts += [oid.to_bytes(4, "big"), messages.cells([None if value is None else codec.pack(value)])]
@@ -344,7 +363,8 @@ def _unpack_hstore(encoding: Encoding, data: bytes) -> str:
     fields = MessageReader(data, MALFORMED)
 
     def read() -> str:
-        key, value = fields.cell(), fields.cell()
+        key = fields.cell()
+        value = fields.cell()
         if key is None:
             raise ValueError("a key is NULL")
         return f"{_quoted(encoding.decode(key))}=>{'NULL' if value is None else _quoted(encoding.decode(value))}"
@@ -358,7 +378,8 @@ class BinaryCodecs:
     """Converts the values of one statement, which may have these `user_types`. The methods raise BadRequest."""
 
     def __init__(self, encoding: Encoding, user_types: Mapping[int, UserType]) -> None:
-        self.encoding, self._user_types = encoding, user_types
+        self.encoding = encoding
+        self._user_types = user_types
         self._cache: dict[tuple[int, int], BinaryCodec] = {}
 
     def packer(self, oid: int) -> Callable[[str], bytes]:

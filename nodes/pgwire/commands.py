@@ -16,12 +16,16 @@ from txstore.errors import BadRequest, NotSupported, StoreError, TooLarge
 from txstore.protocol.classifier import DDL, READ, UTILITY
 from txstore.protocol.lexer import Token, is_long_string, split_literals, split_statements, tokenize
 
-MAX_CHARACTERS, MAX_PARAMETERS = 1_000_000, 32_000
+MAX_CHARACTERS = 1_000_000
+MAX_PARAMETERS = 32_000
 MAX_TOKENS = 50_000  # the event loop looks at this many tokens of one statement
 SHORT_TOKENS = 100
 TOKEN_BYTES = 300  # the memory of a token, and that of a command without any
-CACHED_TEXTS, CACHED_CHARACTERS = 2_000, 10_000
-MAX_COMMANDS, MAX_QUERY_TOKENS = 50_000, 100_000  # the event loop takes this many from a worker, for one query
+CACHED_TEXTS = 2_000
+CACHED_CHARACTERS = 10_000
+# the event loop takes this many from a worker, for one query
+MAX_COMMANDS = 50_000
+MAX_QUERY_TOKENS = 100_000
 MAX_REREAD_CHARACTERS = 20_000  # of a statement that the event loop scans again
 
 _SESSION_FUNCTIONS = frozenset((
@@ -92,12 +96,16 @@ class SqlCommand(msgspec.Struct, array_like=True, frozen=True, gc=False):
         return self._add_casts(casts)
 
     def _add_casts(self, casts: Sequence[str]) -> SqlCommand:
-        pieces, shifts, end, length = [], [], 0, 0
+        pieces = []
+        shifts = []
+        end = 0
+        length = 0
         for placeholder in self.placeholders if self.kind != UTILITY else ():
             number = int(placeholder.text[1:])
             if 0 < number <= len(casts) and casts[number - 1]:
                 pieces += [self.sql[end : placeholder.start], f"({placeholder.text}::{casts[number - 1]})"]
-                end, length = placeholder.end, length + len(pieces[-2]) + len(pieces[-1])
+                end = placeholder.end
+                length = length + len(pieces[-2]) + len(pieces[-1])
                 if length > MAX_CHARACTERS:
                     raise TooLarge(f"a statement has over {MAX_CHARACTERS} characters with the types of its parameters")
                 shifts.append((length, len(pieces[-1]) - len(placeholder.text)))
@@ -180,7 +188,8 @@ _by_shape: dict[tuple[int, tuple[str, ...]], tuple[SqlCommand, int]] = {}  # wit
 
 
 def _command(text: str, tokens: Sequence[Token], offset: int, may_parse: bool = True) -> SqlCommand:
-    start, keywords = tokens[0].start, [token.text for token in tokens]
+    start = tokens[0].start
+    keywords = [token.text for token in tokens]
     sql = text[start : tokens[-1].end]
     syntax = by_keywords(keywords) or _parsed(sql, keywords, offset + start, may_parse)
     kind = syntax.kind
@@ -238,7 +247,9 @@ def _long_command(text: str, tokens: Sequence[Token]) -> SqlCommand:
     """Turns long strings into parameters, whose types PostgreSQL infers in the same way. Django puts values into the
     text, and a node could not read the typed tree of a constant that has megabytes."""
     count = max([int(each.text[1:]) for each in tokens if PARAMETER.fullmatch(each.text)], default=0)
-    pieces, literals, end = [], [], tokens[0].start
+    pieces = []
+    literals = []
+    end = tokens[0].start
     for token in [each for each in tokens if is_long_string(each.text)]:
         literals.append(string_value(text[token.start : token.end]))
         pieces += [text[end : token.start], f" ${count + len(literals)} "]

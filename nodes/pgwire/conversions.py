@@ -17,7 +17,9 @@ from nodes.pgwire.types import UserType
 from txstore.errors import TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-BATCH_ROWS, BATCH_BYTES = 5_000, 256 << 10  # of COPY
+# of COPY
+BATCH_ROWS = 5_000
+BATCH_BYTES = 256 << 10
 CELL_WORK = 8  # a value counts this many bytes besides its own
 
 

@@ -69,8 +69,10 @@ class _LineFormat(CopyFormat):
     """`line` matches one line, with its content as the first group."""
 
     def __init__(self, options: CopyOptions, delimiter: str, null: str, line: bytes) -> None:
-        self._delimiter, self._null = options.delimiter or delimiter, null if options.null is None else options.null
-        self._line, self.expects_header = re.compile(line, re.S), options.has_header
+        self._delimiter = options.delimiter or delimiter
+        self._null = null if options.null is None else options.null
+        self._line = re.compile(line, re.S)
+        self.expects_header = options.has_header
         self._encoding = options.encoding
         self._special_bytes = [b"\\", b"\r", *([options.quote.encode()] if options.format == "csv" else [])]
 
@@ -82,13 +84,17 @@ class _LineFormat(CopyFormat):
     def read(self, data: bytearray, is_last: bool) -> list[Row]:
         if is_last and data and not data.endswith(b"\n"):
             data += b"\n"
-        rows, at, text = [], 0, bytes(data[: data.rfind(b"\n") + 1])
+        rows = []
+        at = 0
+        text = bytes(data[: data.rfind(b"\n") + 1])
         if self._encoding.is_unicode and not (
             self.expects_header or self.is_finished or any(each in text for each in self._special_bytes)
         ):
-            rows, at = [self._plain_fields(each) for each in UTF8.decode(text).split("\n")[:-1]], len(text)
+            rows = [self._plain_fields(each) for each in UTF8.decode(text).split("\n")[:-1]]
+            at = len(text)
         while not self.is_finished and (found := self._line.match(text, at)):
-            at, line = found.end(), found[1]
+            at = found.end()
+            line = found[1]
             self.is_finished = line == END
             if not self.expects_header and not self.is_finished:
                 rows.append(self._fields(line if self._encoding.is_unicode else self._encoding.decode(line).encode()))
@@ -118,7 +124,8 @@ class TextFormat(_LineFormat):
     def _fields(self, line: bytes) -> Row:
         if b"\\" not in line:
             return self._plain_fields(UTF8.decode(line))
-        null, fields = self._null.encode(), _split_fields(self._field, line + self._delimiter.encode())
+        null = self._null.encode()
+        fields = _split_fields(self._field, line + self._delimiter.encode())
         return [None if each == null else UTF8.decode(_ESCAPE.sub(_unescaped, each)) for each in fields]
 
 
@@ -134,7 +141,8 @@ def _unescaped(found: re.Match[bytes]) -> bytes:
 
 class CsvFormat(_LineFormat):
     def __init__(self, options: CopyOptions) -> None:
-        self._quote, quote = options.quote, re.escape(options.quote)
+        self._quote = options.quote
+        quote = re.escape(options.quote)
         super().__init__(options, ",", "", rf"((?>[^{quote}\r\n]++|{quote}[^{quote}]*+{quote})*+)\r?\n".encode())
         delimiter = re.escape(self._delimiter)
         self._special = re.compile(rf"[{quote}{delimiter}\r\n]|^\\\.$")
@@ -159,10 +167,13 @@ class CsvFormat(_LineFormat):
 
 
 class BinaryFormat(CopyFormat):
-    start, finish = _SIGNATURE + bytes(8), b"\xff\xff"
+    start = _SIGNATURE + bytes(8)
+    finish = b"\xff\xff"
 
     def __init__(self, oids: Sequence[int], codecs: BinaryCodecs) -> None:
-        self._oids, self._codecs, self._packers = oids, codecs, [codecs.packer(each) for each in oids]
+        self._oids = oids
+        self._codecs = codecs
+        self._packers = [codecs.packer(each) for each in oids]
         self.expects_header = True
 
     def write(self, row: Row) -> bytes:
@@ -175,7 +186,9 @@ class BinaryFormat(CopyFormat):
                 raise sql_error(MALFORMED, "COPY file signature not recognized")
             del data[: len(self.start)]
             self.expects_header = False
-        rows, fields, at = [], messages.MessageReader(bytes(data), MALFORMED), 0
+        rows = []
+        fields = messages.MessageReader(bytes(data), MALFORMED)
+        at = 0
         while not self.is_finished and at < len(data):
             try:
                 count = fields.count()
@@ -184,7 +197,8 @@ class BinaryFormat(CopyFormat):
                 if is_last:
                     raise
                 break
-            at, self.is_finished = fields.at, count == 0xFFFF
+            at = fields.at
+            self.is_finished = count == 0xFFFF
             if cells is not None:
                 pairs = zip(self._oids, cells, strict=True)
                 rows.append([None if cell is None else self._codecs.unpacked(oid, cell) for oid, cell in pairs])

@@ -3,7 +3,8 @@
 from txstore import errors
 from txstore.protocol import ids
 
-SERIALIZATION_FAILURE, QUERY_CANCELED = "40001", "57014"
+SERIALIZATION_FAILURE = "40001"
+QUERY_CANCELED = "57014"
 DEADLOCK_DETECTED = "40P01"
 STATEMENT_TIMEOUT = "statement timeout"
 _FIELDS = {

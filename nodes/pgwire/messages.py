@@ -18,8 +18,15 @@ Cells = list[bytes | None]
 Row = list[str | None]
 
 # These are the types of the messages that a client sends.
-QUERY, PARSE, BIND, DESCRIBE, EXECUTE = b"Q", b"P", b"B", b"D", b"E"
-CLOSE, FLUSH, SYNC, TERMINATE = b"C", b"H", b"S", b"X"
+QUERY = b"Q"
+PARSE = b"P"
+BIND = b"B"
+DESCRIBE = b"D"
+EXECUTE = b"E"
+CLOSE = b"C"
+FLUSH = b"H"
+SYNC = b"S"
+TERMINATE = b"X"
 
 _NULL = b"\xff\xff\xff\xff"
 
@@ -30,7 +37,10 @@ class MessageReader:
     __slots__ = ("at", "_body", "_encoding", "_sqlstate")
 
     def __init__(self, body: bytes, sqlstate: str = "08P01", encoding: Encoding = UTF8) -> None:
-        self._body, self.at, self._sqlstate, self._encoding = body, 0, sqlstate, encoding
+        self._body = body
+        self.at = 0
+        self._sqlstate = sqlstate
+        self._encoding = encoding
 
     def take(self, count: int) -> bytes:
         if not 0 <= count <= len(self._body) - self.at:

@@ -30,15 +30,20 @@ OUTCOME_MARGIN_MS = 5_000  # after its timeout, a statement has at least this lo
 MAX_CHARACTERS = 200
 MAX_CUSTOM_CHARACTERS = 32_000  # of the names and values of all settings such as app.tenant
 MAX_PATH_CHARACTERS = 2_000
-AS_OF, STALENESS, IDEMPOTENCY_KEY = "txstore.as_of", "txstore.max_staleness_ms", "txstore.idempotency_key"
+AS_OF = "txstore.as_of"
+STALENESS = "txstore.max_staleness_ms"
+IDEMPOTENCY_KEY = "txstore.idempotency_key"
 LAST_TRANSACTION = "txstore.last_transaction"
 SHARD = "txstore.shard"
 READ_ONLY = "default_transaction_read_only"
-ISOLATION, DEFAULT_ISOLATION = "transaction_isolation", "default_transaction_isolation"
+ISOLATION = "transaction_isolation"
+DEFAULT_ISOLATION = "default_transaction_isolation"
 DEFERRABLE = "transaction_deferrable"
 ISOLATION_LEVELS = {level.value: level for level in Isolation} | {"read uncommitted": Isolation.READ_COMMITTED}
-IDLE_IN_TRANSACTION, IDLE_SESSION = "idle_in_transaction_session_timeout", "idle_session_timeout"
-LOCK_TIMEOUT, TRANSACTION_TIMEOUT = "lock_timeout", "transaction_timeout"
+IDLE_IN_TRANSACTION = "idle_in_transaction_session_timeout"
+IDLE_SESSION = "idle_session_timeout"
+LOCK_TIMEOUT = "lock_timeout"
+TRANSACTION_TIMEOUT = "transaction_timeout"
 REPORTED = (
     "application_name", "client_encoding", "DateStyle", READ_ONLY, "in_hot_standby", "integer_datetimes",
     "IntervalStyle", "is_superuser", "server_encoding", "server_version", "session_authorization",
@@ -319,7 +324,8 @@ class SessionSettings:
             return []
         values = {name: self[name.lower()] for name in REPORTED}
         found = [(name, value) for name, value in values.items() if self._reported.get(name) != value]
-        self._reported, self._is_dirty = values, False
+        self._reported = values
+        self._is_dirty = False
         return found
 
     def wants(self, severity: str) -> bool:

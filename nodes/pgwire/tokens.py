@@ -20,7 +20,9 @@ class TokenStream:
     """Reads the tokens of a command that the session runs itself. Raises BadRequest for a syntax error."""
 
     def __init__(self, command: SqlCommand, params: Sequence[str | None] = ()) -> None:
-        self.command, self.at, self._params = command, 0, params
+        self.command = command
+        self.at = 0
+        self._params = params
         self._characters = 0
         self._escapes = 0
 
@@ -139,7 +141,8 @@ class TokenStream:
         return self.command.sql[self.command.tokens[at].start : self.command.tokens[self.at - 1].end]
 
     def syntax_error(self) -> BadRequest:
-        command, word = self.command, self.peek()
+        command = self.command
+        word = self.peek()
         position = command.start + (command.tokens[self.at].start if word else len(command.sql)) + 1
         where = f'at or near "{word:.80}"' if word else "at end of input"
         return BadRequest(f"syntax error {where}", sqlstate="42601", detail={"position": position})

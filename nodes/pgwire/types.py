@@ -10,7 +10,9 @@ from psycopg.postgres import types as pg_types
 
 from txstore.protocol.requests import Column, Result
 
-TEXT, TEXTS, VOID = 25, 1009, 2278
+TEXT = 25
+TEXTS = 1009
+VOID = 2278
 MAX_DEPTH = 8  # of types within types, for the binary format
 ARRAY, BASE, COMPOSITE, DOMAIN, ENUM = "abcde"  # only extensions have base types
 SIZES = {

@@ -301,7 +301,8 @@ def parse_rows(
     positions = iter(range(1, result.nfields))
 
     def column(type: str) -> list[Value]:
-        position, parse = next(positions), types.parser(type)
+        position = next(positions)
+        parse = types.parser(type)
         return [None if (cell := get(at, position)) is None else parse(cell.decode()) for at in numbers]
 
     columns = [[None] * len(numbers) if each.is_hidden else column(each.type) for each in table.columns]
@@ -324,7 +325,8 @@ def ctids_in(result: Result) -> set[bytes | None]:
 
 def restore_hidden_keys(table: TableDef, found: list[FetchedRow], stored: Sequence[Row]) -> None:
     """Gives rows their hidden keys, which PostgreSQL does not have. Rows with the same values are interchangeable."""
-    (position,), visible = table.primary_key, [at for at in table.visible if not table.columns[at].is_generated]
+    (position,) = table.primary_key
+    visible = [at for at in table.visible if not table.columns[at].is_generated]
     keys: dict[str, list[Value]] = {}
     for row in stored:
         keys.setdefault(_content(row, visible), []).append(row[position])
@@ -340,7 +342,8 @@ def is_same(copy: TableDef, found: list[FetchedRow], stored: Sequence[Row]) -> b
     """Returns whether the rows of a copy are the `stored` ones of its origin, with one value in each new column."""
     if copy.origin is None or copy.origin.columns is None:
         return False
-    positions, visible = list(zip(copy.origin.columns, copy.columns, strict=True)), copy.visible
+    positions = list(zip(copy.origin.columns, copy.columns, strict=True))
+    visible = copy.visible
     expected = [[column.missing_value if at < 0 else row[at] for at, column in positions] for row in stored]
     in_order = [[row[at] for at in visible] for row in expected], [[new.row[at] for at in visible] for new in found]
     if msgspec.msgpack.encode(in_order[0]) == msgspec.msgpack.encode(in_order[1]):  # unlike ==, this tells 0 from -0
@@ -355,7 +358,8 @@ def keep_hidden_keys(
     if removed and added:
         positions = b" ".join([each.position for each in removed]).decode()
         ((newest,),) = connection.rows(f"CALL txstore_newest({quote_literal(table.sql_name)}, '{positions}')")
-        (key,), by_ctid = table.primary_key, {each.position: each.row for each in added}
+        (key,) = table.primary_key
+        by_ctid = {each.position: each.row for each in added}
         for old, position in zip(removed, newest.encode().split(), strict=True):
             if position in by_ctid:
                 by_ctid[position][key] = old.row[key]

@@ -31,7 +31,8 @@ from txstore.errors import TooLarge
 from txstore.protocol.requests import DEFAULT_CONTEXT, Statement, StatementContext
 
 # The node's event loop decodes and binds plans up to this size.
-MAX_CACHED_CHARACTERS, MAX_CACHED_BYTES = 10_000, 64 << 10
+MAX_CACHED_CHARACTERS = 10_000
+MAX_CACHED_BYTES = 64 << 10
 MAX_PLANNED_BYTES = 3 << 20  # of the different plans of a request; the event loop decodes them in about 0.1 s
 
 MAX_REPORTED_ENTRIES = 10
@@ -138,7 +139,8 @@ class _WorkerState:
         # Past entries keep their versions when their privileges change.
         source = evaluator, catalog_ts, catalog.entries.version if catalog_ts else layer.version
         if self._planned_for != source:
-            self.plans, self._planned_for = PlanCache(), source
+            self.plans = PlanCache()
+            self._planned_for = source
         if database.revision is not catalog.revision:
             with self.maintenance():
                 is_usable = database.sync(catalog.entries, catalog.changed_since(database.revision))

@@ -22,9 +22,15 @@ SAME_EVENT_MS = 10_000
 COMMITTED, ABORTED, READ = range(3)
 KINDS = ("read", "write", "interactive")
 
-STARTED, BECAME_LEADER, STEPPED_DOWN = "started", "leads", "leads no more"
-REPLICA_STOPPED, REPLICA_REBUILT = "replica stopped", "replica renewed"
-PEER_CONNECTED, PEER_LOST, DISK_LOW, DISK_OK = "reached", "lost", "disk low", "disk ok"
+STARTED = "started"
+BECAME_LEADER = "leads"
+STEPPED_DOWN = "leads no more"
+REPLICA_STOPPED = "replica stopped"
+REPLICA_REBUILT = "replica renewed"
+PEER_CONNECTED = "reached"
+PEER_LOST = "lost"
+DISK_LOW = "disk low"
+DISK_OK = "disk ok"
 CLOCK_SET = "clock set"
 
 

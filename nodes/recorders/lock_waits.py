@@ -30,7 +30,9 @@ class LockWaits:
         self.waiters: dict[bytes, int] = {}  # transaction -> when its wait began
         self._blockers: dict[bytes, int] = {}  # transaction -> when it first made another one wait
         self._statements: dict[bytes, int] = {}  # transaction -> the number of its statement that waits
-        self._host, self._histogram, self._monotonic_ms = host, histogram, monotonic_ms
+        self._host = host
+        self._histogram = histogram
+        self._monotonic_ms = monotonic_ms
 
     def on_step(self, machine: StateMachine, step: str, txn: bytes, detail: object) -> None:
         if step == trace_events.LOCK_WAIT:
@@ -69,7 +71,8 @@ class LockWaits:
         return 0.0, 0
 
     def _end(self, txn: bytes) -> None:
-        waited_ms, statement = self._monotonic_ms() - self.waiters.pop(txn), self._statements.pop(txn, 0)
+        waited_ms = self._monotonic_ms() - self.waiters.pop(txn)
+        statement = self._statements.pop(txn, 0)
         self._histogram.observe(waited_ms / 1_000)
         if waited_ms:
             self._host.send(ids.node_of(txn), GATEWAY, LockWaited(txn, statement, waited_ms))

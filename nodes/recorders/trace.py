@@ -26,11 +26,18 @@ from nodes.sql.schema import Fragment
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, ACTIVE, SLOW, Statement, StatementText, TraceStep, TxnSummary
 
-LOCKS_KEPT, ROUTINE_KEPT, CHARACTERS_SEARCHED = 100, 20, 4_000
+LOCKS_KEPT = 100
+ROUTINE_KEPT = 20
+CHARACTERS_SEARCHED = 4_000
 RING_EVENTS = RING_ANNOTATIONS = 10_000
-NEWEST_KEPT, ABORTED_KEPT, SLOW_KEPT = 1_000, 500, 100
+NEWEST_KEPT = 1_000
+ABORTED_KEPT = 500
+SLOW_KEPT = 100
 SLOW_KEPT_US = 3_600_000_000  # the slowest attempts of an hour are kept through the next hour
-STATEMENTS_KEPT, STATEMENT_CHARACTERS, PARAMS_KEPT, STEPS_KEPT = 20, 2_000, 40, 200
+STATEMENTS_KEPT = 20
+STATEMENT_CHARACTERS = 2_000
+PARAMS_KEPT = 40
+STEPS_KEPT = 200
 DISTINCT_KEPT = 200
 DECISION_INSERT = "INSERT INTO txstore_decisions"  # the in-doubt page links to these while a database is down
 NOTABLE_KEPT = 16
@@ -205,7 +212,10 @@ class TraceRecorder:
     def end(self, record: AttemptRecord, state: str, commit_ts: int = 0, code: str = "", cause: str = "") -> None:
         """Closes the record, before the client is answered or a retry begins. See `TxnSummary` for `state`."""
         now = record.ended_us = self._clock_us()
-        record.state, record.commit_ts, record.code, record.cause = state, commit_ts, code, cause
+        record.state = state
+        record.commit_ts = commit_ts
+        record.code = code
+        record.cause = cause
         record.steps.append((now, trace_events.ANSWERED, record.txn, "", state))
         is_routine = now - record.begun_us < NOTABLE_AFTER_US and record in self._routine
         is_slow = not is_routine and self._slow.offer(now, now - record.begun_us, record)
@@ -253,7 +263,8 @@ class TraceRecorder:
 
     def decisions(self, txns: Iterable[bytes]) -> dict[bytes, tuple[str, int]]:
         """Returns the ballot and slot of each decision that was applied here and is still in the ring."""
-        wanted, found = set(txns), dict[bytes, tuple[str, int]]()
+        wanted = set(txns)
+        found = dict[bytes, tuple[str, int]]()
         for _, step, txn, _, detail in self._events:
             if step == trace_events.DECISION and txn in wanted:
                 found[txn] = (ballot_text(detail[0]), detail[1])
@@ -307,7 +318,9 @@ class SlowLog:
     def offer(self, now_us: int, duration_us: int, record: AttemptRecord) -> bool:
         """Keeps the record if it is among the slowest, and returns whether it is."""
         if now_us >= self._rotates_at_us:
-            self._previous, self._heap, self._rotates_at_us = self._heap, [], now_us + SLOW_KEPT_US
+            self._previous = self._heap
+            self._heap = []
+            self._rotates_at_us = now_us + SLOW_KEPT_US
         if len(self._heap) == SLOW_KEPT and duration_us <= self._heap[0][0]:
             return False
         self._count += 1  # so that records are never compared

@@ -43,8 +43,10 @@ class Recovery:
     def __init__(
         self, config: Config, status_at: Callable[[Address], Mapping[str, Any]], asks: bool, skipped_values: int
     ) -> None:
-        self._config, self._status_at = config, status_at
-        self._asks, self._skipped_values = asks, skipped_values
+        self._config = config
+        self._status_at = status_at
+        self._asks = asks
+        self._skipped_values = skipped_values
         self._name = ids.node_name(config.node)
 
     def run(self) -> int:

@@ -22,7 +22,8 @@ from nodes.replicas.compaction import read_records
 from nodes.runtime.config import INSTALLING, REBUILT
 from nodes.storage.journal import Journal
 
-REBUILDING, ARCHIVE_PREFIX = "rebuilding", "before-recovery-"
+REBUILDING = "rebuilding"
+ARCHIVE_PREFIX = "before-recovery-"
 
 
 def _node_files(folder: Path) -> list[Path]:

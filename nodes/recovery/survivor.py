@@ -93,7 +93,9 @@ class StoppedReplica:
     """`tail` has the decoded entries that `catch_up` has left out, which may or may not be chosen."""
 
     def __init__(self, node: int, name: str, first: Configuration, records: list[Any], stores: StoreManager) -> None:
-        self.node, self.name, self._added_at = node, name, first.slot
+        self.node = node
+        self.name = name
+        self._added_at = first.slot
         self.records = [Compacted(CHILD_BASE_SLOT, 0), *records] if first.slot == CHILD_BASE_SLOT else records
         self.store = cast(SqliteStore, stores.open(name))
         self.configuration = newer(self.store.configuration or first, first)
@@ -145,7 +147,8 @@ class StoppedReplica:
 
     def restart_log(self, members: Members) -> list[bytes]:
         """Applies new members, and returns the records of an empty log that begins after them."""
-        slot, epoch = self.store.applied + 1, self.store.epoch
+        slot = self.store.applied + 1
+        epoch = self.store.epoch
         self._apply([Entry(slot, epoch, encode_members(members))])
         log: list[Any] = [PromiseRecord(epoch), Trimmed(slot, epoch)]
         if isinstance(self.store, SqliteEngine):
@@ -165,7 +168,10 @@ class Survivor:
         records: dict[int, list[Any]],
         stores: StoreManager,
     ) -> None:
-        self._node, self._stores, self.ts, self._splits = node, stores, point.ts, point.splits
+        self._node = node
+        self._stores = stores
+        self.ts = point.ts
+        self._splits = point.splits
         self._map = ShardMap(identity.shards, tuple(sorted(point.splits)))
         self._replicas = self._open_replicas(identity, point, records)
         self._later = [name for name in self._replicas if self._is_later(name)]
@@ -184,10 +190,12 @@ class Survivor:
         self, identity: ClusterIdentity, point: RecoveryPoint, records: dict[int, list[Any]]
     ) -> dict[str, StoppedReplica]:
         """Deletes the other stores, which a later split or move would mistake for its own."""
-        initial, replicas = initial_configurations(identity), {}
+        initial = initial_configurations(identity)
+        replicas = {}
         journaled = [ids.group_name(code) for code in sorted(records) if code != NODE_CODE]
         for name in dict.fromkeys([*initial, *self._map.names, *journaled]):
-            own, is_retired = records.get(ids.group_code(name), []), ids.group_code(name) in point.splits
+            own = records.get(ids.group_code(name), [])
+            is_retired = ids.group_code(name) in point.splits
             first = _first_configuration(self._node, initial.get(name), own)
             if first is not None and (name in point.slots or not is_retired):
                 replicas[name] = StoppedReplica(self._node, name, first, own, self._stores)

@@ -54,13 +54,17 @@ class Balancer:
             self._driver.send(message.gateway, GATEWAY, AdminResponse(message.request_id, group.leader))
 
     def tick(self) -> None:
-        group, now = self._driver.groups.get(ids.group_code(SYSTEM_SHARD)), self._driver.now
+        group = self._driver.groups.get(ids.group_code(SYSTEM_SHARD))
+        now = self._driver.now
         if group is None or not group.served_epoch or group.configuration.slot < self._placement.membership_slot:
             self._requests.clear()
             return
         if self._epoch != group.served_epoch:
             self._epoch = group.served_epoch
-            self._watched_since, self._loads, self._hot_since, self._up = {}, {}, {}, []
+            self._watched_since = {}
+            self._loads = {}
+            self._hot_since = {}
+            self._up = []
             self._round_at = now
         membership = self._placement.membership
         is_due = now - self._round_at >= (BUSY_ROUND_TICKS if membership.moves or membership.leaving else REPORT_TICKS)
@@ -78,7 +82,8 @@ class Balancer:
 
     def _answer(self, group: Replica, message: AdminRequest) -> bool:
         """Returns False if the order must be chosen first."""
-        state, command = self.state(group), message.command
+        state = self.state(group)
+        command = message.command
         response = AdminResponse(message.request_id, group.leader, True, state.membership)
         try:
             if command is not None and (members := apply_order(state, command)) != group.configuration.members:
@@ -95,7 +100,9 @@ class Balancer:
 
     def _watch_nodes(self) -> bool:
         """Notes which nodes are up. Returns False while a connected one has had no time for its first report."""
-        driver, now, nodes = self._driver, self._driver.now, self._placement.nodes()
+        driver = self._driver
+        now = self._driver.now
+        nodes = self._placement.nodes()
         self._watched_since = {node: self._watched_since.get(node, now) for node in nodes}
         connected = [node for node in nodes if node == driver.node or driver.network.is_connected(node)]
         up = [node for node in connected if now - self._heard_at.get(node, -DOWN_TICKS) < DOWN_TICKS]
@@ -114,7 +121,8 @@ class Balancer:
 
     def _measure_loads(self) -> None:
         """A group keeps its load while it has no leader."""
-        now, limit = self._driver.now, self._placement.membership.settings.split_load
+        now = self._driver.now
+        limit = self._placement.membership.settings.split_load
         weight = min(1.0, (now - self._round_at) / SMOOTHING_TICKS)
         for name, (_, report) in self._leaders().items():
             before = self._loads.get(name, float(report.load))
@@ -123,7 +131,9 @@ class Balancer:
         self._hot_since = {name: self._hot_since.get(name, now - 1) for name in hot}
 
     def state(self, system: Replica) -> ClusterState:
-        driver, placement, leaders = self._driver, self._placement, self._leaders()
+        driver = self._driver
+        placement = self._placement
+        leaders = self._leaders()
         return ClusterState(
             nodes={node: self._node_state(node) for node in placement.nodes()},
             groups={
@@ -139,7 +149,8 @@ class Balancer:
         )
 
     def _node_state(self, node: int) -> NodeState:
-        report, now = self._reports.get(node), self._driver.now
+        report = self._reports.get(node)
+        now = self._driver.now
         silent_ticks = now - max(self._heard_at.get(node, 0), self._watched_since.get(node, now))
         down_ms = 0 if node in self._up else max(1, silent_ticks * TICK_MS)
         if report is None:
@@ -148,7 +159,9 @@ class Balancer:
 
     def _group_state(self, name: str, config: Configuration, lead: tuple[int, LeaderReport] | None) -> GroupState:
         """A group's size is the largest among its voters, so that it does not change with the leader."""
-        members, reports, now = config.members, self._reports, self._driver.now
+        members = config.members
+        reports = self._reports
+        now = self._driver.now
         stores = frozenset([node for node in members.all if node in self._up and name in reports[node].stores])
         size = max([reports[node].stores.get(name, 0) for node in members.voters if node in reports], default=0)
         load = round(self._loads.get(name, 0.0))

@@ -22,15 +22,18 @@ class SlewingClock:
     def __init__(self, env: Environment, on_jump: Callable[[int], None]) -> None:
         self._env = env
         self._on_jump = on_jump
-        self._monotonic_ms, self.last_ms = env.monotonic_ms(), env.clock_ms()
+        self._monotonic_ms = env.monotonic_ms()
+        self.last_ms = env.clock_ms()
         self._offset_ms = self.last_ms - self._monotonic_ms
 
     def read_ms(self) -> int:
         """Returns the approximate number of milliseconds since 1970."""
-        monotonic_ms, wall_ms = self._env.monotonic_ms(), self._env.clock_ms()
+        monotonic_ms = self._env.monotonic_ms()
+        wall_ms = self._env.clock_ms()
         self.last_ms = max(wall_ms, self.last_ms + (monotonic_ms - self._monotonic_ms) // 2)
         jump_ms = wall_ms - monotonic_ms - self._offset_ms
-        self._monotonic_ms, self._offset_ms = monotonic_ms, wall_ms - monotonic_ms
+        self._monotonic_ms = monotonic_ms
+        self._offset_ms = wall_ms - monotonic_ms
         if abs(jump_ms) >= JUMP_MS:
             self._on_jump(jump_ms)
         return self.last_ms

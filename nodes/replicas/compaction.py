@@ -200,9 +200,11 @@ class Compaction:
         return found
 
     def on_durable(self) -> None:
-        boundary, self._releasing = self._releasing, None
+        boundary = self._releasing
+        self._releasing = None
         assert boundary is not None, "no replacement records were being written"
-        self._boundaries, self._checks = self._after(boundary), 0
+        self._boundaries = self._after(boundary)
+        self._checks = 0
         self.driver.journal.release(boundary.segment)
         self.released = boundary.segment - 1
 

@@ -98,7 +98,8 @@ class ConsistencyChecker:
     # -- the leader
 
     def _begin(self, ts: int) -> None:
-        group, machine = self._group, self._group.machine
+        group = self._group
+        machine = self._group.machine
         if not isinstance(machine, Shard) or machine.leadership is None:
             return
         self._count += 1
@@ -115,8 +116,11 @@ class ConsistencyChecker:
         machine.leadership.snapshots.close(ts, closed)
 
     def _decide(self) -> None:
-        group, request_id, digests = self._group, self._request_id, self._digests
-        self._request_id, self._digests = 0, {}
+        group = self._group
+        request_id = self._request_id
+        digests = self._digests
+        self._request_id = 0
+        self._digests = {}
         if not digests:
             return
         majority, votes = Counter(digests.values()).most_common(1)[0]
@@ -142,7 +146,8 @@ class ConsistencyChecker:
     # -- every voter
 
     def _respond(self, leader: int, message: DigestRequest) -> None:
-        group, self._pending = self._group, None
+        group = self._group
+        self._pending = None
         group.flush()
         # A blocked flush leaves the file behind the log. And a full node could neither send a store nor receive one.
         if group.stop_reason or group.store.applied < message.slot or group.refusal:

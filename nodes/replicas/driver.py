@@ -108,7 +108,8 @@ from txstore.protocol.ids import node_name
 FOLLOWER_BATCH = 64  # entries
 # Writing the largest row blocks the event loop for up to 0.3 s (measured), so a node's followers apply one large entry
 # at a time, with heartbeats in between.
-LARGE_ENTRY_BYTES, PAUSE_TICKS = 4 << 20, 3
+LARGE_ENTRY_BYTES = 4 << 20
+PAUSE_TICKS = 3
 APPLY_SPLIT_TICKS = 20  # a follower may hear of a split this long before it applies it
 HANDOVERS_KEPT = 64  # remembered handover requests
 REPEAT_TIMESTAMP_TICKS = 6
@@ -192,7 +193,8 @@ class Group:
     @property
     def preferred(self) -> int:
         """Returns the node that should lead: the first voter that is not leaving the cluster."""
-        leaving, voters = self.driver.placement.membership.leaving, self.configuration.members.voters
+        leaving = self.driver.placement.membership.leaving
+        voters = self.configuration.members.voters
         if not leaving:
             return voters[0]
         return next((node for node in voters if node not in leaving), voters[0])
@@ -361,7 +363,9 @@ class Group:
             self.driver.events.record(REPLICA_REBUILT, self.node, self.group)
         self.store = store
         self.applied_slot = self.synced_slot = store.applied
-        self._unapplied, self._is_apply_due = [], False  # the new store already contains these entries
+        # the new store already contains these entries
+        self._unapplied = []
+        self._is_apply_due = False
         self.log.install(LogPosition(store.applied, store.epoch), epoch, store.configuration)
         self.driver.build_machine(self)
         if store.configuration is not None:
@@ -550,7 +554,8 @@ class Group:
 
     def _take_unapplied(self) -> list[Entry]:
         """Returns the entries to apply now. A serving leader takes all, because its reads depend on them."""
-        waiting, self._is_apply_due = self._unapplied, False
+        waiting = self._unapplied
+        self._is_apply_due = False
         end = len(waiting)
         if not self.served_epoch:
             ends = (
@@ -631,15 +636,21 @@ class Driver:
         boundaries: Sequence[SegmentBoundary] = (),
         locality: Locality | None = None,
     ) -> None:
-        self.node, self.boot = node, boot
+        self.node = node
+        self.boot = boot
         self.locality = locality or Locality(node_name(node))
         self.cluster_id = cluster_identity.cluster_id
         self.signing_secret = cluster_identity.signing_secret
-        self.shards, self.replicas = ShardMap(cluster_identity.shards), cluster_identity.replicas
+        self.shards = ShardMap(cluster_identity.shards)
+        self.replicas = cluster_identity.replicas
         self.constants = constants or Constants()
         self.rng = env.rng
         self.now = self.followers_apply_at = 0  # ticks; followers pause after a large entry
-        self.env, self.journal, self.stores, self.network, self.log = env, journal, stores, network, log
+        self.env = env
+        self.journal = journal
+        self.stores = stores
+        self.network = network
+        self.log = log
         self.placement = Placement(self, cluster_identity)
         initial_members = {name: each.voters for name, each in self.placement.all_members().items()}
         self.coordinators = sum(name[0] == "c" for name in initial_members)
@@ -1001,7 +1012,8 @@ class Driver:
 
     def _drain_groups(self) -> bool:
         """Drains each touched group once. If the effects give its log more to do, the group is touched again."""
-        dirty, self.dirty = self.dirty, {}
+        dirty = self.dirty
+        self.dirty = {}
         is_busy = False
         for group in dirty:
             if not group.stopped and group.needs_drain():
@@ -1037,10 +1049,14 @@ class Driver:
             self.journal.append(self._records)
             ticket = self.journal.submit()
             self._awaiting_sync.append(_AwaitingSync(ticket, self._sends_after_sync, self._write_seqs, self._callbacks))
-            self._records, self._sends_after_sync, self._write_seqs, self._callbacks = [], [], [], []
+            self._records = []
+            self._sends_after_sync = []
+            self._write_seqs = []
+            self._callbacks = []
 
     def _send_all(self) -> None:
-        outgoing, self._outgoing = self._outgoing, {}
+        outgoing = self._outgoing
+        self._outgoing = {}
         for peer, items in outgoing.items():
             self.network.send(peer, items)
         self.network.flush()

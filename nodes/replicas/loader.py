@@ -33,7 +33,8 @@ class ReplicaLoader:
     def tick(self) -> None:
         """Retries restarts that failed, for example because the disk was full."""
         if self._waiting and self.driver.now % RETRY_TICKS == 0:
-            waiting, self._waiting = self._waiting, []
+            waiting = self._waiting
+            self._waiting = []
             for group, records in waiting:
                 self._quarantine(group, records)
 
@@ -64,7 +65,8 @@ class ReplicaLoader:
         self.driver.persist(last, lambda: self._quarantine(group, records))
 
     def _quarantine(self, group: Replica, records: list[Any]) -> None:
-        driver, name = self.driver, group.group
+        driver = self.driver
+        name = group.group
 
         def done(_: Any, error: BaseException | None) -> None:
             if driver.groups.get(group.code) is not group:

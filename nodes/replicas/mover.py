@@ -44,7 +44,8 @@ class Mover:
                 self._step(group, moves.get(code))
 
     def _step(self, group: Replica, move: Move | None) -> None:
-        members, membership_slot = group.configuration.members, self._placement.membership_slot
+        members = group.configuration.members
+        membership_slot = self._placement.membership_slot
         if members.membership_slot > membership_slot:
             return  # an earlier leader knew a newer membership
         if move is not None and move.is_retired != (members.split is not None):

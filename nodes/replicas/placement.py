@@ -72,7 +72,8 @@ class Placement:
         """Yields the groups that have a replica on this node, according to the journal."""
         added = [code for code in sorted(records) if any(isinstance(each, _CHANGES) for each in records[code])]
         for name in dict.fromkeys([*self.initial_configs, *map(ids.group_name, added)]):
-            code, initial = ids.group_code(name), self.initial_configs.get(name, NO_MEMBERS)
+            code = ids.group_code(name)
+            initial = self.initial_configs.get(name, NO_MEMBERS)
             changes = [record for record in records.get(code, ()) if isinstance(record, _CHANGES)]
             last = changes[-1] if changes else None
             if isinstance(last, ReplicaRemoved):
@@ -238,7 +239,8 @@ class Placement:
 
     def _reconcile(self) -> None:
         """Acts on the announcements that came while a replica was being started or deleted."""
-        blocked, self._blocked = self._blocked, []
+        blocked = self._blocked
+        self._blocked = []
         for code in blocked:
             self._join(code)
         for name, message in self.announcements().items():
@@ -335,7 +337,8 @@ class Placement:
             self._delete(code)
 
     def _leave(self, group: Replica, slot: int) -> None:
-        driver, store = self.driver, group.store
+        driver = self.driver
+        store = group.store
         driver.log.info("%s: this node is no longer a member and deletes its replica", group.group)
         group.stop(LEFT)
         group.transfer.close()

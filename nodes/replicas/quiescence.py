@@ -26,7 +26,8 @@ from nodes.messages import NodeHeartbeat
 from nodes.replicas.interfaces import LocalNode, Replica
 
 QUIET_TICKS = 20  # a replica makes no claim for this long after an entry
-LEADS, FOLLOWS = 0, 1
+LEADS = 0
+FOLLOWS = 1
 
 
 def claim_bit(code: int, role: int) -> int:
@@ -82,7 +83,8 @@ class Quiescence:
         if code not in self._quiesced_at:
             return
         group = self.awake[code] = self._driver.groups[code]
-        log, claim = cast(RaftReplica, group.log), self._claims[code]
+        log = cast(RaftReplica, group.log)
+        claim = self._claims[code]
         log.skip(self._driver.now - self._quiesced_at.pop(code))
         self._report_contacts(log, claim)
         for node in claim.partners:
@@ -92,7 +94,8 @@ class Quiescence:
     # -- other nodes
 
     def on_heartbeat(self, sender: int, message: NodeHeartbeat) -> None:
-        peer, claims = self._peers[sender], int.from_bytes(message.claims, "little")
+        peer = self._peers[sender]
+        claims = int.from_bytes(message.claims, "little")
         self._wake_all(peer.expected & ~claims)
         self._wake_all(peer.excused)
         peer.received = claims
@@ -121,7 +124,8 @@ class Quiescence:
 
     def before_tick(self) -> None:
         """Runs before the driver's time advances, so that a replica quiesces instead of sending a heartbeat."""
-        driver, timing = self._driver, self._timing
+        driver = self._driver
+        timing = self._timing
         for code in self._alarms.pop(driver.now + 1, {}):
             self.wake(code)
         if not timing.is_heartbeat_tick(driver.now + 1):
@@ -141,7 +145,8 @@ class Quiescence:
 
     def _review(self, group: Replica, log: RaftReplica) -> None:
         """Renews the claim of a replica that is awake, and lets it quiesce if it can."""
-        code, now = group.code, self._driver.now
+        code = group.code
+        now = self._driver.now
         if now - group.applied_at < QUIET_TICKS or not log.is_settled:
             self._set_claim(code, _NO_CLAIM)
             return

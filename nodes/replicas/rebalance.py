@@ -22,11 +22,13 @@ class LeaderRebalancer:
 
     def begin(self, was_transferred: bool) -> None:
         """Starts a leadership. `was_transferred` means that another leader asked for it."""
-        self._caught_up_ticks, self._is_due = 0, not was_transferred
+        self._caught_up_ticks = 0
+        self._is_due = not was_transferred
 
     def on_unreachable(self) -> None:
         """Notes that the preferred leader is silent or disconnected."""
-        self._caught_up_ticks, self._is_due = 0, True
+        self._caught_up_ticks = 0
+        self._is_due = True
 
     def on_move(self) -> None:
         """Notes that the balancer is moving the group. It may have made this node lead only as a stand-in."""

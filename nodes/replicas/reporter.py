@@ -32,7 +32,8 @@ class Reporter:
         self._reported = (0, 0, 0)
 
     def tick(self) -> None:
-        driver, placement = self._driver, self._placement
+        driver = self._driver
+        placement = self._placement
         if driver.now % CHECK_TICKS:
             return
         if driver.node not in placement.membership.leaving:

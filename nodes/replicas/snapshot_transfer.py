@@ -110,12 +110,14 @@ class SnapshotTransfer:
         return self.group.log.is_leader and self.group.log.epoch == epoch
 
     def _begin(self, peer: int) -> None:
-        group, store = self.group, self.group.store
+        group = self.group
+        store = self.group.store
         if self.needs_snapshot(peer) and store.applied < self._requests[peer][0]:
             group.flush()
             if group.stopped or store.applied < self._requests[peer][0]:
                 return  # this store would leave a gap before the peer's log
-        epoch, slot = group.log.epoch, store.applied
+        epoch = group.log.epoch
+        slot = store.applied
         self._copying.add(peer)
         self._slots[peer] = slot
 
@@ -138,7 +140,8 @@ class SnapshotTransfer:
 
     def _send_due(self, peer: int, out: _Outgoing) -> None:
         """The rate limit does not delay a voter's copy, because the group's commits may be waiting for it."""
-        sender, limit = out.sender, self.group.driver.copy_limit
+        sender = out.sender
+        limit = self.group.driver.copy_limit
         for offset in sender.due():
             if peer not in self.group.configuration.members.voters:
                 if limit.is_reached:
@@ -245,7 +248,8 @@ class SnapshotTransfer:
             incoming.discard()
 
     def _swap_store(self, store: Store, epoch: int) -> None:
-        group, old = self.group, self.group.store
+        group = self.group
+        old = self.group.store
         group.replace(store, epoch)
         self.installed += 1
         group.driver.log.info("%s: took over a store at slot %d", group.group, store.applied)

@@ -40,7 +40,8 @@ class _Build:
     """Holds one try to build both stores from `shard`. `engines` has those that are copied."""
 
     def __init__(self, shard: Shard, stores: list[ChildStore]) -> None:
-        self.shard, self.stores = shard, stores
+        self.shard = shard
+        self.stores = stores
         self.engines: list[Engine] = []
         self.backlog: deque[Flush] = deque()
         self.backlog_bytes = 0
@@ -53,7 +54,8 @@ class _Build:
 
     def catch_up(self) -> None:
         """Writes the next few of the parent's changes to both stores."""
-        images, batch = 0, list[Flush]()
+        images = 0
+        batch = list[Flush]()
         while self.backlog and images < CATCH_UP_IMAGES:
             batch.append(self.backlog.popleft())
             images += 1 + batch[-1].buffer.image_count
@@ -110,7 +112,8 @@ class Splitter:
             group.wake()
 
     def tick(self) -> None:
-        group, build = self._group, self._build
+        group = self._group
+        build = self._build
         if not self._is_wanted() or (build is not None and build.shard is not group.machine):
             self.close()
         elif group.now >= self._retry_at and not group.stop_reason:
@@ -121,7 +124,8 @@ class Splitter:
 
     def close(self) -> None:
         """Gives up the files and the drain. A split that is proposed goes on."""
-        build, drain = self._build, self._drain
+        build = self._build
+        drain = self._drain
         self._build = self._drain = None
         if drain is not None and drain.state != CLOSED:
             drain.reopen()
@@ -166,7 +170,8 @@ class Splitter:
     # -- building the stores
 
     def _begin(self) -> _Build:
-        group, driver = self._group, self._group.driver
+        group = self._group
+        driver = self._group.driver
         stores = [
             driver.stores.child(group.group, ids.group_name(each), driver.shards.slots_of(each))
             for each in self._children()
@@ -183,7 +188,8 @@ class Splitter:
         elif build.is_sealed:
             self._install(build)
         elif len(build.engines) < len(build.stores):
-            store, build.is_busy = build.stores[len(build.engines)], True
+            store = build.stores[len(build.engines)]
+            build.is_busy = True
             work = CopySlots(store.path, store.slots.start, store.slots.stop)
             self._group.work(work, 0, COPY_TIMEOUT_MS, partial(self._on_copied, build, store))
         else:
@@ -249,7 +255,8 @@ class Splitter:
     def _propose(self, drain: Drain, pause: int, ts: int) -> None:
         """The timestamp was drawn in this pause, so it is above all commits of the shard. This node comes first among
         the children's voters, because only it has their stores."""
-        group, members = self._group, self._group.configuration.members
+        group = self._group
+        members = self._group.configuration.members
         if drain.state != DRAINED or pause != self._pauses or group.log.configuration != group.configuration:
             return
         voters = (group.node, *[node for node in members.voters if node != group.node])

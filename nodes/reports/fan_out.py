@@ -27,11 +27,14 @@ from txstore.protocol.workload import TxnSearch, Workload
 PageCallback = Callable[[TxnSummaryPage | StoreError], None]
 
 WAIT_S = 0.75  # well below PROBE_INTERVAL_S, after which a client turns to another node
-TRANSITION_S, ASK_AGAIN_S = 0.6, 0.15  # a status waits this long for a group in transition, to avoid a false alarm
+# a status waits this long for a group in transition, to avoid a false alarm
+TRANSITION_S = 0.6
+ASK_AGAIN_S = 0.15
 # Fetching a trace makes every node scan its ring buffer. So the whole cluster fetches at most one in this many ticks.
 NOTABLE_TICKS = 7
 PROBE = 0  # no fan-out has this number; the answer ends a node's silence before the next fan-out would leave it out
-STATUS_WAIT_MS, CATALOG_TICKS = 1_000, 40
+STATUS_WAIT_MS = 1_000
+CATALOG_TICKS = 40
 RESPONSES = (
     messages.NodeStatusResponse,
     messages.NodeTransactionsResponse,
@@ -71,7 +74,8 @@ class FanOut:
     """`driver()` is None until the cluster is bootstrapped. `time()` returns monotonic seconds."""
 
     def __init__(self, host: FanOutHost, driver: Callable[[], Driver | None], time: Callable[[], float]) -> None:
-        self._host, self._time = host, time
+        self._host = host
+        self._time = time
         self._driver = driver
         self._pending: dict[int, tuple[Responses, Callable[[Responses], None], int, list[int]]] = {}
         self._workload = WorkloadReport()
@@ -147,7 +151,8 @@ class FanOut:
             else:
                 callback(error)
 
-        driver, table = self._driver(), request.search.table
+        driver = self._driver()
+        table = request.search.table
         if driver is not None and table and driver.catalog.table(table) is None:
             driver.gateway.rpc.refresh_catalog(driver.now + CATALOG_TICKS, run_search)
         else:
@@ -303,7 +308,8 @@ class FanOut:
     def _broadcast(self, query: Callable[[int], Any], local: Any, callback: Callable[[Responses], None]) -> None:
         self._request_count += 1
         request_id = self._request_count
-        message, me = query(request_id), self._host.node_id
+        message = query(request_id)
+        me = self._host.node_id
         peers = [node for node in self._nodes() if node != me]
         self._pending[request_id] = ({me: local}, callback, self._host.clock_ms(), peers)
         for node in peers:
@@ -349,7 +355,8 @@ class FanOut:
     def _since(self, answered: dict[int, Any]) -> dict[int, int]:
         """Returns when each answering node connected, and when each other node was last heard. The times count back
         from now, because the wall clock may have been set since."""
-        now_ms, now = self._host.clock_ms(), self._time()
+        now_ms = self._host.clock_ms()
+        now = self._time()
         known = {node: self._connected_at if node in answered else self._last_contact for node in self._nodes()}
         return {node: now_ms - round(1_000 * (now - at.get(node, self._began_at))) for node, at in known.items()}
 

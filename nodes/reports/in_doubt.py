@@ -22,7 +22,9 @@ from nodes.replicas.driver import Driver
 from txstore.protocol import ids
 from txstore.protocol.requests import UNDECIDED, DecisionInfo, InDoubtParticipant, TableLockCount, TxnSummary
 
-MAX_LOCKS, MAX_WAITING = 20, 20  # a report lists this many per transaction and shard
+# a report lists this many per transaction and shard
+MAX_LOCKS = 20
+MAX_WAITING = 20
 
 
 def of_node(driver: Driver) -> list[TxnSummary]:
@@ -45,7 +47,8 @@ def of_node(driver: Driver) -> list[TxnSummary]:
 
 def _waiting(leadership: ShardLeadership) -> dict[bytes, list[bytes]]:
     """Maps each blocker to its waiters, oldest first. A waiter with several blockers appears under only one."""
-    locks, found = leadership.participant.locks, dict[bytes, list[bytes]]()
+    locks = leadership.participant.locks
+    found = dict[bytes, list[bytes]]()
     for txn in locks.waiting():
         if (blocker := locks.blocker_of(txn)) is not None:
             found.setdefault(blocker[0], []).append(txn)

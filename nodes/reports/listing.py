@@ -65,7 +65,8 @@ def tables(catalog: Catalog, request: TablesRequest) -> list[TableInfo]:
 def definitions(catalog: Catalog, after: int) -> list[SchemaObject]:
     """Returns a page of the objects whose ids are above `after`. It is empty only if there are none."""
     remaining = [each for each in catalog.objects if each.id > after]
-    page, characters = list[SchemaObject](), 0
+    page = list[SchemaObject]()
+    characters = 0
     for entry in heapq.nsmallest(MAX_TABLES, remaining, key=lambda each: each.id):
         page.append(schema_object(entry))
         characters += len(page[-1].script)

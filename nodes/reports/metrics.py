@@ -31,8 +31,11 @@ class NodeMetrics:
 
     def __init__(self, node: int, boot: int, journal: Journal, transport: Transport, workers: WorkerPool) -> None:
         self.loop_delays = Histogram()
-        self._node, self._boot = node, boot
-        self._journal, self._transport, self._workers = journal, transport, workers
+        self._node = node
+        self._boot = boot
+        self._journal = journal
+        self._transport = transport
+        self._workers = workers
         self._started_at = time.monotonic()
 
     def collect(self, driver: Driver | None) -> list[Sample]:
@@ -46,7 +49,8 @@ class NodeMetrics:
         return with_label(found, "node", node_name(self._node))
 
     def _of_process(self) -> Iterator[Sample]:
-        transport, code = self._transport, "compiled" if compiled.is_running() else "interpreted"
+        transport = self._transport
+        code = "compiled" if compiled.is_running() else "interpreted"
         yield sample("txstore_build_info", 1, version=VERSION, code=code, python=platform.python_version())
         yield sample("txstore_node_starts_total", self._boot)
         yield sample("txstore_node_uptime_seconds", time.monotonic() - self._started_at)
@@ -76,7 +80,8 @@ def _of_journal(journal: Journal) -> list[Sample]:
 
 
 def _of_gateway(driver: Driver) -> Iterator[Sample]:
-    counts, gateway = driver.counts, driver.gateway
+    counts = driver.counts
+    gateway = driver.gateway
     for kind, outcomes in counts.outcomes.items():
         yield from with_label(counts.durations[kind].samples("txstore_transaction_duration_seconds"), "kind", kind)
         for outcome, count in outcomes.items():
@@ -92,7 +97,9 @@ def _of_gateway(driver: Driver) -> Iterator[Sample]:
 
 
 def _of_locks(driver: Driver) -> Iterator[Sample]:
-    held, waiters, longest = 0, 0, [(0.0, 0)]
+    held = 0
+    waiters = 0
+    longest = [(0.0, 0)]
     for group in driver.groups.values():
         participant = participant_of(group.machine)
         if participant is not None:
@@ -111,7 +118,8 @@ def _of_locks(driver: Driver) -> Iterator[Sample]:
 
 
 def _of_replica(group: Group) -> list[Sample]:
-    log, path = group.log, group.store.path
+    log = group.log
+    path = group.store.path
     found = [
         sample("txstore_replica_is_leader", int(group.served_epoch != 0)),
         sample("txstore_replica_is_stopped", int(bool(group.failure))),

@@ -185,7 +185,8 @@ def is_in_transition(wide: Status) -> bool:
     split and deletion looks like that for a moment, also because the nodes answer at different times."""
     up = {node["node"] for node in wide["nodes"] if node["up"]}
     for group in wide["groups"]:
-        voters, replicas = set(group["members"]), group["replicas"]
+        voters = set(group["members"])
+        replicas = group["replicas"]
         is_whole = group["leader"] and voters <= {each["node"] for each in replicas}
         if not is_whole and voters <= up and not any(each["stopped"] for each in replicas):
             return True

@@ -40,9 +40,16 @@ from txstore.protocol.workload import (
     Workload,
 )
 
-MAX_LISTED, MAX_LISTED_PER_SHARD, LOCKS_SHOWN, STATEMENTS_SHOWN, CHARACTERS_SHOWN = 100, 50, 4, 3, 500
+MAX_LISTED = 100
+MAX_LISTED_PER_SHARD = 50
+LOCKS_SHOWN = 4
+STATEMENTS_SHOWN = 3
+CHARACTERS_SHOWN = 500
 KEY_BYTES_SHOWN = 1_000  # a key can have a megabyte, and decoding many of those would block the event loop
-MEASURE_MS, MEASURE_AGAIN_TICKS, MEASURE_PAUSE = 600_000, 200, 20  # the pause is a multiple of the time it took
+# the pause is a multiple of the time it took
+MEASURE_MS = 600_000
+MEASURE_AGAIN_TICKS = 200
+MEASURE_PAUSE = 20
 
 
 class WorkloadReport:
@@ -87,7 +94,8 @@ def merged(responses: Iterable[Workload], unreachable: list[int]) -> Workload:
 
 
 def _running(driver: Driver) -> Workload:
-    requests, transactions = driver.gateway.requests, driver.gateway.interactive.open
+    requests = driver.gateway.requests
+    transactions = driver.gateway.interactive.open
     running = [_request(driver, each) for each in islice(requests, MAX_LISTED)]
     running += [_transaction(driver, each) for each in islice(transactions.values(), MAX_LISTED)]
     snapshots = driver.gateway.snapshots.in_long_use()
@@ -102,7 +110,8 @@ def _running(driver: Driver) -> Workload:
 def _cancel(driver: Driver, query: CancelRequest) -> Workload:
     """Returns the request that was cancelled here, if any."""
     decoded = ids.from_text(f"t{query.id[1:]}")
-    user, ts = ids.owner_of(decoded), ids.time_of(decoded)
+    user = ids.owner_of(decoded)
+    ts = ids.time_of(decoded)
     if query.id == _snapshot_id(driver, user, ts):
         return _cancel_snapshot(driver, user, ts)
     for each in driver.gateway.requests:
@@ -132,7 +141,8 @@ def _snapshot_id(driver: Driver, user: int, ts: int) -> str:
 
 
 def _snapshot(driver: Driver, usage: SnapshotUsage) -> ActiveRequest:
-    id, age_ms = _snapshot_id(driver, usage.user, usage.ts), (driver.now - usage.begun_at) * TICK_MS
+    id = _snapshot_id(driver, usage.user, usage.ts)
+    age_ms = (driver.now - usage.begun_at) * TICK_MS
     state = LOADING if usage.rows_written else ON_SNAPSHOT
     return ActiveRequest(
         id, driver.node, usage.user, state, age_ms, [usage.sql], usage.rows_read, usage.bytes_read, usage.rows_written
@@ -148,7 +158,8 @@ def _request(driver: Driver, request: OneShotRequest) -> ActiveRequest:
         state = COMMITTING if attempt is not None and attempt.state == DECIDING else EXECUTING
     elif not request.read_id:
         request.read_id = f"r{ids.to_text(attempts.new_txn_id(ORACLE_GROUP, request.user))[1:]}"
-    age_ms, texts = (driver.now - request.begun_at) * TICK_MS, _texts(request.request.statements)
+    age_ms = (driver.now - request.begun_at) * TICK_MS
+    texts = _texts(request.request.statements)
     found = ActiveRequest(request.id or request.read_id, driver.node, request.user, state, age_ms, texts)
     found.plans = [each.outline for each in request.bounds[:STATEMENTS_SHOWN]]
     found.rows_read = request.changer.rows_read if request.changer else 0
@@ -171,7 +182,8 @@ def _texts(statements: list[Statement]) -> list[str]:
 
 def _locks(group: Group, participant: Participant) -> list[TxnLocks]:
     """Lists the longest waits with their blockers, and the oldest other transactions."""
-    table, now_ms = participant.locks, group.driver.env.monotonic_ms()
+    table = participant.locks
+    now_ms = group.driver.env.monotonic_ms()
     waits = {txn: table.blocker_of(txn) for txn in islice(group.lock_waits.waiters, MAX_LISTED_PER_SHARD)}
     listed = [*waits, *(wait[0] for wait in waits.values() if wait)]
     listed += [

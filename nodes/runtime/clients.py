@@ -249,7 +249,8 @@ class ClientHandler:
     def _execute_response(self, request_id: int, reply: Reply) -> ExecuteResponse:
         """In a small cluster, recommends the oracle's leader as gateway unless it is busy. It gets timestamps and
         decisions locally."""
-        gateway, nodes = self._gateway(), self._nodes()
+        gateway = self._gateway()
+        nodes = self._nodes()
         if gateway is None or len(nodes.addresses) - len(nodes.leaving) > MAX_NODES_WITH_HINT:
             return ExecuteResponse(request_id, reply)
         leader = gateway.host.leader_of(ORACLE_GROUP)

@@ -52,7 +52,9 @@ VARIABLES = {
     "engine": "TXSTORE_ENGINE",
     "nodes": "TXSTORE_NODES_AT",
 }
-REBUILT, INSTALLING = "rebuilt", "installing"  # the folders of an unfinished recovery (nodes/recovery/files.py)
+# the folders of an unfinished recovery (nodes/recovery/files.py)
+REBUILT = "rebuilt"
+INSTALLING = "installing"
 OPTIONAL_VARIABLES = {
     "advertise": "TXSTORE_ADVERTISE",
     "metrics": "TXSTORE_METRICS",

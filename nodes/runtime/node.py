@@ -234,7 +234,8 @@ class Node:
 
     def _open(self, identity: ClusterIdentity) -> None:
         """Starts the driver once the cluster is bootstrapped."""
-        journal, records = self._journal, self._records
+        journal = self._journal
+        records = self._records
         self._records = {}
         self.driver = Driver(
             node=self.config.node,

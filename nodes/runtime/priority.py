@@ -30,7 +30,8 @@ class PrioritySigner:
     def from_text(self, text: str) -> bytes:
         """Inverts `to_text`. Raises ValueError unless the signature is valid."""
         data = bytes.fromhex(text) if len(text) == TEXT_CHARS else b""
-        priority, signature = data[: ids.PRIORITY_BYTES], data[ids.PRIORITY_BYTES :]
+        priority = data[: ids.PRIORITY_BYTES]
+        signature = data[ids.PRIORITY_BYTES :]
         if not hmac.compare_digest(signature, _sign(self._key, priority)):
             raise ValueError("the cluster never issued this age")
         return priority

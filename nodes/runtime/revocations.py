@@ -60,7 +60,8 @@ class Revocations:
 
     def _read(self, gateway: Gateway) -> None:
         if gateway.catalog.table(CREDENTIALS_TABLE) is None:
-            self._is_reading, self._is_loaded = False, True
+            self._is_reading = False
+            self._is_loaded = True
         else:
             request = Request([Statement(QUERY)], TIMEOUT_MS, read_only=True)
             gateway.submit(request, SYSTEM_USER, False, b"", lambda txn: None, self._on_reply)

@@ -160,7 +160,8 @@ def _restricted(statement: Statement, application: Certificate) -> Statement:
 
 def _library_statement(statement: Statement, application: Certificate) -> Statement | None:
     """Returns a trusted copy, without the options that could change its meaning, or None for another statement."""
-    sql, params = statement.sql, statement.params
+    sql = statement.sql
+    params = statement.params
     if not isinstance(params, list):
         return None
     checked = Statement(sql, params, statement.expect_rows, is_internal=True, in_pages=statement.in_pages)

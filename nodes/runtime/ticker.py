@@ -29,8 +29,11 @@ class Ticker:
     def __init__(
         self, loop: asyncio.AbstractEventLoop, tick: Callable[[int], None], ticket: Callable[[], int], delays: Histogram
     ) -> None:
-        self._loop, self._tick, self._ticket = loop, tick, ticket
-        self._delays, self._wakes_at = delays, 0.0
+        self._loop = loop
+        self._tick = tick
+        self._ticket = ticket
+        self._delays = delays
+        self._wakes_at = 0.0
         self._last_ticket = -1  # the ticket after the last tick
         self._last_tick = 0  # the number of the last tick, counted from the zero of the monotonic clock
 
@@ -43,7 +46,8 @@ class Ticker:
         return int(self._loop.time() / _TICK_S + _EARLY)
 
     def _wait(self) -> None:
-        before, self._last_ticket = self._last_ticket, self._ticket()
+        before = self._last_ticket
+        self._last_ticket = self._ticket()
         steps = _HEARTBEAT_TICKS - self._last_tick % _HEARTBEAT_TICKS if self._last_ticket == before else 1
         self._wakes_at = (self._last_tick + steps) * _TICK_S
         self._loop.call_at(self._wakes_at, self._run)

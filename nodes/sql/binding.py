@@ -55,7 +55,8 @@ def column_list(table: TableDef) -> str:
 
 def snapshot_of(table: TableDef, ts_parameter: int) -> str:
     """Returns a subquery for the table as of the timestamp in parameter `?ts_parameter`."""
-    columns, ts = column_list(table), f"?{ts_parameter}"
+    columns = column_list(table)
+    ts = f"?{ts_parameter}"
     current = f"SELECT {columns} FROM {table.physical} WHERE _ts <= {ts}"
     history = f"SELECT {columns} FROM {table.physical}__history WHERE _ts <= {ts} AND _end > {ts}"
     return f"({current} UNION ALL {history})"
@@ -163,20 +164,19 @@ class KeyRouter:
     )
 
     def __init__(self, table: TableDef, route: KeyRoute) -> None:
-        key_columns, depth, parts, intention, mode = (
-            route.key_columns,
-            route.depth,
-            route.parts,
-            route.intention,
-            route.mode,
-        )
+        key_columns = route.key_columns
+        depth = route.depth
+        parts = route.parts
+        intention = route.intention
+        mode = route.mode
         self.point = depth == len(table.primary_key)
         self.every_shard = not set(table.shard_by) <= set(key_columns)
         self.keys = KeyLocator(table, key_columns, depth)
         self.parts = [list(dict.fromkeys(part)) for part in parts]
         self.single = [part[0] for part in parts] if all(len(part) == 1 for part in parts) else None
         self.is_narrow = depth > 0 and self.single is not None and not self.every_shard
-        self.intention, self.mode = intention, mode
+        self.intention = intention
+        self.mode = mode
         self.intention_lock = Lock(table.id, b"", intention)  # a NULL key matches nothing, so no row needs a lock
         self.table = self.intention_lock if depth else Lock(table.id, b"", mode)
 
@@ -229,7 +229,9 @@ class SearchBinder:
     """Binds a SELECT, an UPDATE or a DELETE. All its shards get the same SQL."""
 
     def __init__(self, plan: Plan, search: SearchPlan, merge: MergePlan) -> None:
-        self._plan, self._search, self._merge = plan, search, merge
+        self._plan = plan
+        self._search = search
+        self._merge = merge
         self._writes = plan.kind != "select"
         table = search.table
         self._tables = [] if table is None else [(table.id, table.version)]
@@ -241,11 +243,13 @@ class SearchBinder:
             )
 
     def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
-        search, merge = self._search, self._merge
+        search = self._search
+        merge = self._merge
         pool = values + search.constants if search.constants else values
         targets = self.route.targets(pool, shards)
         texts = search.whole if len(targets) == 1 else search.partial
-        limit, offset = -1, 0
+        limit = -1
+        offset = 0
         if search.bounds is not None:
             limit, offset = _bounds(search.bounds, pool)
             values = [*values, limit, offset]
@@ -253,7 +257,8 @@ class SearchBinder:
             merge = MergePlan(merge.decode, search.merged.current, search.names, values[: search.merged.values])
             if search.bounds is not None:
                 values = [*values[:-2], limit if limit < 0 else min(limit + offset, _MAX), 0]
-        values, rows = values[: texts.values], search.locking
+        values = values[: texts.values]
+        rows = search.locking
         if rows is not None and rows.wait == SKIP_LOCKED:  # the shard itself finds the free rows
             rows = RowLocks(rows.mode, rows.wait, rows.keys, limit)
             targets = {shard: [lock for lock in locks if not lock.key] for shard, locks in targets.items()}
@@ -261,7 +266,8 @@ class SearchBinder:
         return BoundStatement(self._plan.kind, fragments, merge, self._plan.columns, expect_rows)
 
     def _fragment(self, statement: int, texts: ShardSql, values: list[Value], locks: list[Lock], rows: Any) -> Fragment:
-        sql, point = texts.current, self.route.point
+        sql = texts.current
+        point = self.route.point
         snapshot = texts.snapshot if rows is None else ""
         fragment = Fragment(
             statement,
@@ -298,14 +304,18 @@ class InsertBinder:
     """Binds an INSERT. RETURNING gives the rows in the order of VALUES."""
 
     def __init__(self, plan: Plan, insert: InsertPlan, merge: MergePlan) -> None:
-        self._plan, self._insert, self._merge = plan, insert, merge
+        self._plan = plan
+        self._insert = insert
+        self._merge = merge
         self._table = table = insert.table
         self._keys = KeyLocator(table, table.primary_key, len(table.primary_key))
-        self._tables, self._table_lock = [(table.id, table.version)], Lock(table.id, b"", "IX")
+        self._tables = [(table.id, table.version)]
+        self._table_lock = Lock(table.id, b"", "IX")
         self._head = insert_head(table)
 
     def bind(self, statement: int, values: list[Value], shards: ShardMap, expect_rows: int) -> BoundStatement:
-        insert, width = self._insert, len(self._table.columns)
+        insert = self._insert
+        width = len(self._table.columns)
         pool = values + insert.constants
         for computed in insert.computed:
             pool += evaluate(computed.current, values[: computed.values])
@@ -340,7 +350,8 @@ class InsertBinder:
 
     def _fragment(self, statement: int, values: list[Value], rows: list[Value], locks: list[Lock]) -> Fragment:
         """`rows` holds the values of all rows as one flat list. The parameters of RETURNING come before them."""
-        returning, width = self._insert.returning, len(self._table.columns)
+        returning = self._insert.returning
+        width = len(self._table.columns)
         if len(rows) + returning.values > MAX_PARAMETERS:
             raise TooLarge(f"an INSERT of more than {MAX_PARAMETERS} values on one shard: split it")
         sql = self._head + placeholders(width, len(rows) // width, returning.values) + returning.current
@@ -417,7 +428,8 @@ class Binder:
     ) -> BoundStatement:
         """`now` is the transaction's time in microseconds since 1970, and `statement_us` the statement's.
         Raises BadRequest for missing or invalid parameters."""
-        plan, values = self.plan, self.arguments.values(params, now, statement_us, as_text)
+        plan = self.plan
+        values = self.arguments.values(params, now, statement_us, as_text)
         if self.pushdown is not None:
             bound = self.pushdown.bind(statement, values, shards, expect_rows)
         else:
@@ -425,7 +437,9 @@ class Binder:
         if plan.gathered is not None:
             bound.gathered = GatherStatement(_with_row_count(plan.gathered, values), values, plan.entries)
         bound.reads_only = plan.is_explained or (plan.kind in ("select", "constraints") and not plan.changed)
-        bound.text, bound.is_explained, bound.catalog = plan.text, plan.is_explained, plan.catalog
+        bound.text = plan.text
+        bound.is_explained = plan.is_explained
+        bound.catalog = plan.catalog
         if plan.absent:
             bound.absent = plan.absent
             for fragment in bound.fragments.values():
@@ -442,7 +456,8 @@ class Binder:
     def takes_literals(self, texts: list[str]) -> bool:
         """Returns whether this template may run with these values of its literals."""
         assert self.plan.template is not None, "only a template has literals"
-        casts, count = self.plan.template.casts, len(texts)
+        casts = self.plan.template.casts
+        count = len(texts)
         if self._has_integer_literals and all(is_small_number(text) for text in texts):
             return True
         if not all(map(has_plain_form, self.plan.parameters[-count:], texts)):
@@ -468,7 +483,8 @@ class Binder:
             -1,
             reads_only=True,
         )
-        bound.text, bound.catalog = plan.text, 0
+        bound.text = plan.text
+        bound.catalog = 0
         parameters = plan.parameters[: -len(plan.template.literals)] if plan.template else plan.parameters
         only_session = plan.gathered is not None and plan.gathered.has_effects and not plan.entries
         bound.description = Description(parameters, reads_catalogs, plan.type_ids, only_session)

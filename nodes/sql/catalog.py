@@ -122,7 +122,8 @@ class Catalog:
     def absent_names(self, identifiers: Collection[str]) -> tuple[str, ...]:
         """Returns the names under which a new entry could give a statement with these identifiers another meaning: the
         marker of the database, and what would come earlier on the search path."""
-        detail, found = database_def(self.database), set[str]()
+        detail = database_def(self.database)
+        found = set[str]()
         if self.database.short_name not in BUILT_IN:
             found.add(marker_name(detail.namespace, detail.renames))
         path = [each for each in self.search_path if each != "pg_catalog"]

@@ -31,7 +31,8 @@ def database_entry(name: str, detail: DatabaseDef, old: TableDef = _EMPTY) -> Ta
 
 def _statements(name: str, detail: DatabaseDef) -> list[str]:
     """A restore runs the first one before it fills the database, and the others afterwards."""
-    target, locale = f"DATABASE {quote(name)}", asdict(detail.locale)
+    target = f"DATABASE {quote(name)}"
+    locale = asdict(detail.locale)
     options = "".join([f" {option.upper()} {literal(value)}" for option, value in locale.items() if value])
     found = [f"ALTER {target} RESET ALL" if name in BUILT_IN else f"CREATE {target} TEMPLATE template0{options}"]
     if name == DEFAULT_DATABASE:  # the second one fails if a starting server has changed the locale in between

@@ -23,7 +23,9 @@ from txstore.protocol.feed import Changes, RowChange
 from txstore.protocol.requests import Column, Value
 
 PAGE_BYTES = 2 << 20
-FIRST_PHASE, UPSERT_PHASE = "a", "b"  # order the streams that an entry has within one commit
+# order the streams that an entry has within one commit
+FIRST_PHASE = "a"
+UPSERT_PHASE = "b"
 
 _POSITION = re.compile(r"([1-9][0-9]{0,18})_([0-9]{1,18})(?:_([ab])_([A-Za-z0-9_-]+))?", re.ASCII)
 _decode_page = msgspec.msgpack.Decoder(tuple[msgspec.Raw, msgspec.Raw, int, str, bool]).decode
@@ -119,14 +121,17 @@ class Lineage:
     def streams(self, table: TableDef, position: FeedPosition, ts: int) -> list[FeedStream]:
         """Returns the streams between the position and `ts`, in order."""
         found: list[FeedStream] = []
-        shown, positions = table, list[int | str](table.visible)
+        shown = table
+        positions = list[int | str](table.visible)
         newer: TableDef | None = None
         for lifetime in self.since(table, position):
-            entry, parts = lifetime.table, []
+            entry = lifetime.table
+            parts = []
             if newer is not None and newer.origin is not None and newer.origin.columns is not None:
                 positions = [_in_origin(newer, newer.origin.columns, each) for each in positions]
             elif newer is not None:
-                shown, positions = entry, list[int | str](entry.visible)
+                shown = entry
+                positions = list[int | str](entry.visible)
                 parts.append((schema.LAST_ROWS, lifetime.end - 1, lifetime.end))
             last = min(ts, lifetime.end - 1) if lifetime.end else ts
             kinds = (schema.UPSERTS, schema.DELETES) if entry.has_hidden_key else (schema.ALL_CHANGES,)
@@ -156,14 +161,16 @@ def _in_origin(copy: TableDef, origins: tuple[int, ...], position: int | str) ->
 def fragment_for(stream: FeedStream, position: FeedPosition, limit: int, max_bytes: int) -> schema.Fragment:
     """It names a lock on the whole table, so that its snapshot waits for the commits in flight."""
     table = stream.table
-    source, reached = (table.id, stream.phase), (position.table, position.phase)
+    source = (table.id, stream.phase)
+    reached = (position.table, position.phase)
     ts = max(stream.after, position.ts + int(position.phase != "" and source < reached))
     key = position.key if source == reached and ts == position.ts else []
     keys = [table.columns[at].sql for at in table.primary_key]
     since = schema.FeedScan(
         ts, key, table.physical, keys, stream.values, limit, max_bytes, stream.part, stream.identity
     )
-    entries, locks = [(table.id, table.version)], [Lock(table.id, b"", "S")]
+    entries = [(table.id, table.version)]
+    locks = [Lock(table.id, b"", "S")]
     return schema.Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)
 
 
@@ -222,10 +229,8 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
             assert self.unread is not None, "a shard that has more changes sends some"
             end = self.unread
         elif selected[0].commit_ts < next_ts:
-            selected, end = (
-                [each for each in selected if each.commit_ts < next_ts],
-                FeedPosition(next_ts - 1, self.table),
-            )
+            selected = [each for each in selected if each.commit_ts < next_ts]
+            end = FeedPosition(next_ts - 1, self.table)
         else:
             last = self.responses[selected[-1].source]
             end = FeedPosition(next_ts - 1, last.table, last.phase, selected[-1].key)
@@ -258,7 +263,8 @@ class MergeChanges(msgspec.Struct, array_like=True, tag="merge changes"):
         changes: dict[int, RowChange] = {}
         deleted: dict[tuple[Value, ...], int] = {}
         for number, each in enumerate(selected):
-            response, row = self.responses[each.source], each.before if each.after is None else each.after
+            response = self.responses[each.source]
+            row = each.before if each.after is None else each.after
             if row is None:  # it belongs to another stream, or a large transaction has inserted and deleted it
                 continue
             changes[number] = RowChange(each.commit_ts, self._row(each.before), self._row(each.after))

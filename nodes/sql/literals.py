@@ -1,7 +1,7 @@
 """Finds the numbers and strings in a statement's text, so that texts which differ only in them can share a plan.
 
-A *template* is a plan in which some literals have become parameters. nodes/postgres/planning/templates.py decides which, from
-the positions that PostgreSQL reports.
+A *template* is a plan in which some literals have become parameters. nodes/postgres/planning/templates.py decides
+which, from the positions that PostgreSQL reports.
 
 *Invariant*: a template takes only values that PostgreSQL would accept as literals. Any other text is analysed itself,
 which gives PostgreSQL's error and its position.
@@ -21,12 +21,15 @@ from txstore.protocol.lexer import split_literals
 
 MAX_ELEMENTS = 200
 MAX_JSON_CONTAINERS = 5_000
-STRING, INET, INTERVAL = "string", "INET", "INTERVAL"
+STRING = "string"
+INET = "INET"
+INTERVAL = "INTERVAL"
 
 _STRING = re.compile(r"(?:'[^']*+')+|[eE]'(?:[^'\\]++|\\\\|'')*'")
 _INTEGER = re.compile(r"(?!-0+\Z)-?[0-9]{1,40}")  # a cast of the literal -0 to a float loses the sign
 _DECIMAL = re.compile(r"(?!-[0.]+(?:e|\Z))-?[0-9]{1,40}(?:\.[0-9]{1,40})?(?:e[-+][0-9]{1,2})?")
-_DATE, _TIME = "[12][0-9]{3}-[0-9]{2}-[0-9]{2}", r"(?:[01][0-9]|2[0-3]):[0-5][0-9](?::[0-5][0-9](?:\.[0-9]{1,6})?)?"
+_DATE = "[12][0-9]{3}-[0-9]{2}-[0-9]{2}"
+_TIME = r"(?:[01][0-9]|2[0-3]):[0-5][0-9](?::[0-5][0-9](?:\.[0-9]{1,6})?)?"
 # The readers of parameters certainly agree with PostgreSQL about these forms, which are those that drivers write.
 _FORMS = {
     **dict.fromkeys(types.INTEGERS, _INTEGER),

@@ -43,7 +43,8 @@ def _gathered(plan: GatherPlan) -> list[str]:
 
 def _read(plan: GatherPlan, at: int, earlier: set[int]) -> str:
     """Chooses as `reads.find` does, for one value of each parameter and one row of each `earlier` scan."""
-    scan, top_n = plan.scans[at], plan.top_n
+    scan = plan.scans[at]
+    top_n = plan.top_n
     stored = plan.tables[scan.table]
     table = stored.table
     equal = [each for each in scan.equal if each.source is None or each.source[0] in earlier]
@@ -51,7 +52,8 @@ def _read(plan: GatherPlan, at: int, earlier: set[int]) -> str:
     row_filter.ranges = [(each.compared, each.operator, None) for each in scan.ranges]
     order = top_n.order if top_n is not None and top_n.scan == at else scan.first_by
     if order is not None:
-        row_filter.order, row_filter.limit = order, 1
+        row_filter.order = order
+        row_filter.limit = 1
     index = None if scan.wait == SKIP_LOCKED else best_index(stored, row_filter)
     depth = len(row_filter.keys([table.columns[each].sql for each in table.primary_key])[0])
     path = _key_path(table, depth, set(table.primary_key[:depth])) if index is None else f"by index {index.local_name}"

@@ -473,10 +473,12 @@ class PreparedRequest(msgspec.Struct, array_like=True):
         for bound in [self.bounds[number] for number in same_plan_as]:
             bound.columns = ()
             if bound.gathered is not None:
-                bound.gathered.plan, bound.gathered.entries = GatherPlan("", []), []
+                bound.gathered.plan = GatherPlan("", [])
+                bound.gathered.entries = []
 
     def unpack(self) -> None:
         for bound, first in [(self.bounds[number], self.bounds[first]) for number, first in self.same_plan_as.items()]:
             bound.columns = first.columns
             if bound.gathered is not None and first.gathered is not None:
-                bound.gathered.plan, bound.gathered.entries = first.gathered.plan, first.gathered.entries
+                bound.gathered.plan = first.gathered.plan
+                bound.gathered.entries = first.gathered.entries

@@ -30,7 +30,8 @@ contents. Everybody may read them, except those with SYSTEM_PREFIX."""
 LONG_BYTES = 2 << 20
 MAX_TEMPLATE_CHARACTERS = 10_000  # outside of strings; measured: 1.5 ms. The gateway limits the whole text.
 # A template costs a second analysis. If this many in a row have not helped a shape, only every 32nd text gets one.
-TEMPLATE_ATTEMPTS, TEMPLATE_RETRY = 4, 32
+TEMPLATE_ATTEMPTS = 4
+TEMPLATE_RETRY = 32
 
 _UNDEFINED = ("42P01", "42703", "42704")  # a table, a column or a type does not exist
 
@@ -91,7 +92,8 @@ class PlanCache:
 
     def __init__(self, size: int = 2_000, weight: int = 4 << 20, is_short_lived: bool = False) -> None:
         """Limits the number of plans, and their total weight: the bytes of their texts and of their encoded form."""
-        self._size, self._is_short_lived = size, is_short_lived
+        self._size = size
+        self._is_short_lived = is_short_lived
         self._free_bytes = weight
         self._plans: OrderedDict[PlanKey, tuple[Binder, int]] = OrderedDict()
         self._shapes: dict[int, _Shape] = {}
@@ -152,7 +154,8 @@ class PlanCache:
 
     def put_template(self, statement: Statement, binder: Binder, size: int) -> None:
         assert binder.plan.template is not None, "the plan is a template"
-        split, literals = SplitText(statement.sql), sum([1 << at for at in binder.plan.template.literals])
+        split = SplitText(statement.sql)
+        literals = sum([1 << at for at in binder.plan.template.literals])
         if binder.plan.template.has_lists:
             self._shape_of(split).misses = 0  # its hits count for the other shape
             split = SplitText(split.with_lists_as_arrays())
@@ -232,7 +235,8 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
         number, statement.params, shards, statement.expect_rows, now_us, statement.as_text, statement.statement_us
     )
     if bound.gathered is not None:
-        bound.gathered.statement_us, bound.gathered.session = statement.statement_us, statement.session
+        bound.gathered.statement_us = statement.statement_us
+        bound.gathered.session = statement.session
         bound.gathered.lock_timeout_ms = statement.lock_timeout_ms
         bound.gathered.random_seed = statement.random_seed
         if statement.writes and bound.gathered.plan.runs_code and not bound.is_explained:
@@ -262,11 +266,13 @@ def _bind(number: int, statement: Statement, binder: Binder, shards: ShardMap, n
 
 def _choose_paging(statement: Statement, bound: BoundStatement) -> None:
     """Such a SELECT has a gathered plan even if the shards could run it."""
-    page, gathered = statement.page, bound.gathered
+    page = statement.page
+    gathered = bound.gathered
     if page is not None and page.shard:
         check_divisible(None if gathered is None else gathered.plan)
     if page is not None and gathered is not None and _is_streamed(gathered.plan, statement.may_spool):
-        gathered.page, bound.fragments = page, {}
+        gathered.page = page
+        bound.fragments = {}
     elif page is not None and page.after:
         raise invalid_cursor()
     elif gathered is not None and statement.in_pages:
@@ -279,7 +285,8 @@ def _is_streamed(plan: GatherPlan, may_spool: bool) -> bool:
     """In another order than that of the key, the shards would sort the table again for each page."""
     if plan.stream is None:
         return False
-    key, order = plan.tables[plan.scans[plan.stream.scan].table].table.primary_key, plan.stream.order
+    key = plan.tables[plan.scans[plan.stream.scan].table].table.primary_key
+    order = plan.stream.order
     return not may_spool or tuple([each.column for each in order]) == key
 
 

@@ -115,7 +115,8 @@ class Roles:
 
     def holds(self, role: int, privilege: str, entry: TableDef, database: TableDef) -> bool:
         """Checks a privilege without PostgreSQL, for connections and feeds."""
-        found, own = self.effective(entry.privileges), self.of(role)
+        found = self.effective(entry.privileges)
+        own = self.of(role)
         if database.privileges.owner in own:
             own |= {DATABASE_OWNER}
         if ADMIN in own or (READ_ALL in own and privilege in ("SELECT", "USAGE")):
@@ -193,7 +194,8 @@ def _reassigned(grant: Grant, new_owners: dict[int, int]) -> Grant:
 def past_catalog(past: list[TableDef], today: list[TableDef], is_for_tools: bool) -> list[TableDef]:
     """Returns the past entries with today's roles, owners and privileges. A dump shows the privileges of its snapshot
     instead, because the database for tools has no rows to protect."""
-    found, current = {each.name: each for each in past}, {each.first_id or each.id: each for each in today}
+    found = {each.name: each for each in past}
+    current = {each.first_id or each.id: each for each in today}
     pairs = [] if is_for_tools else [(old, current.get(old.first_id or old.id)) for old in past]
     reshaped = {namespace_of(old.name) for old, new in pairs if new and _may_have_lost_column(old, new)}
     for old, new in pairs:
@@ -240,7 +242,8 @@ def privileges_for_past(old: TableDef, new: TableDef | None, are_tables_reshaped
 
 def _narrowed(old: TableDef, kept: Acl) -> Privileges:
     """Leaves the owner's privileges, and the `kept` ones. By default, everybody may run a routine."""
-    owner, acl = old.privileges.owner, old.privileges.acl
+    owner = old.privileges.owner
+    acl = old.privileges.acl
     if acl is None and old.kind in ROUTINES and "SECURITY DEFINER" in old.script:
         acl = (Grant(owner, owner, "EXECUTE"),)
     return Privileges(owner, acl and tuple([each for each in acl if each.grantee == owner or each in kept]))

@@ -19,18 +19,40 @@ from txstore.protocol.namespaces import local_name
 from txstore.protocol.roles import NO_GRANTS, Privileges, Role
 from txstore.protocol.versions import VersionScan
 
-SMALLINT, INT, BIGINT, NUMERIC, REAL, DOUBLE = "SMALLINT", "INT", "BIGINT", "NUMERIC", "REAL", "DOUBLE PRECISION"
-TEXT, VARCHAR, BOOLEAN, BYTEA, UUID = "TEXT", "VARCHAR", "BOOLEAN", "BYTEA", "UUID"
-DATE, TIME, TIMESTAMP, TIMESTAMPTZ = "DATE", "TIME", "TIMESTAMP", "TIMESTAMPTZ"
+SMALLINT = "SMALLINT"
+INT = "INT"
+BIGINT = "BIGINT"
+NUMERIC = "NUMERIC"
+REAL = "REAL"
+DOUBLE = "DOUBLE PRECISION"
+TEXT = "TEXT"
+VARCHAR = "VARCHAR"
+BOOLEAN = "BOOLEAN"
+BYTEA = "BYTEA"
+UUID = "UUID"
+DATE = "DATE"
+TIME = "TIME"
+TIMESTAMP = "TIMESTAMP"
+TIMESTAMPTZ = "TIMESTAMPTZ"
 
-TABLE, INDEX, SEQUENCE, FOREIGN_KEY = "table", "index", "sequence", "foreign key"
-VIEW, TYPE, DOMAIN, SCHEMA = "view", "type", "domain", "schema"
-ROUTINES, TRIGGER = ("function", "procedure", "aggregate"), "trigger"
-EXTENSION, COLLATION = "extension", "collation"
-SEARCH_CONFIGURATION, SEARCH_DICTIONARY = "text search configuration", "text search dictionary"
+TABLE = "table"
+INDEX = "index"
+SEQUENCE = "sequence"
+FOREIGN_KEY = "foreign key"
+VIEW = "view"
+TYPE = "type"
+DOMAIN = "domain"
+SCHEMA = "schema"
+ROUTINES = ("function", "procedure", "aggregate")
+TRIGGER = "trigger"
+EXTENSION = "extension"
+COLLATION = "collation"
+SEARCH_CONFIGURATION = "text search configuration"
+SEARCH_DICTIONARY = "text search dictionary"
 IMPLICIT_KINDS = (EXTENSION, SEARCH_CONFIGURATION, SEARCH_DICTIONARY)  # a statement can use these without their names
 _KIND_SUFFIXES = tuple([f" ({kind})" for kind in (*IMPLICIT_KINDS, COLLATION)])  # see `catalog.name_in_catalog`
-DATABASE, ROLE = "database", "role"
+DATABASE = "database"
+ROLE = "role"
 SHARED_KINDS = (DATABASE, ROLE)  # these belong to the cluster, and every database sees them
 OBJECT_ID_TYPES = "reg(class|type|namespace|collation|config|dictionary|proc|procedure)"  # their values name entries
 IMMEDIATE, DEFERRABLE, DEFERRED = range(3)  # when a constraint is checked, unless SET CONSTRAINTS says otherwise
@@ -207,7 +229,8 @@ class MaterializedViewDef(msgspec.Struct, array_like=True, frozen=True, tag="mat
     is_populated: bool
 
 
-DROP, DELETE_ROWS = "drop", "delete rows"
+DROP = "drop"
+DELETE_ROWS = "delete rows"
 
 
 class OnCommitDef(msgspec.Struct, array_like=True, frozen=True, tag="on commit"):

@@ -101,13 +101,16 @@ def locks_of(sequence: TableDef) -> list[Lock]:
 
 def fragments_of(sequence: TableDef, update: SequenceUpdate) -> list[Fragment]:
     """The fragments create the row if it is missing, read it, and update it."""
-    name, tables, locks = sequence.physical, [(sequence.id, sequence.version)], locks_of(sequence)
+    name = sequence.physical
+    tables = [(sequence.id, sequence.version)]
+    locks = locks_of(sequence)
     columns = ", ".join([each.sql for each in sequence.columns[1:]])
     row = [sequence.id, *to_row(initial(sequence))]
     params_sql = placeholders(len(row), 1, 0)[1:-1]
     create = f'INSERT INTO {name} ("one", {columns}) SELECT {params_sql} WHERE NOT EXISTS (SELECT 1 FROM {name})'
     head = f"UPDATE {name} SET {update.assignments}"
-    sql, values = f'{head} WHERE "one" = ?1 AND ({update.condition})', [sequence.id, *update.values]
+    sql = f'{head} WHERE "one" = ?1 AND ({update.condition})'
+    values = [sequence.id, *update.values]
     return [
         Fragment(0, create, row, tables, locks, writes=True, point=True),
         Fragment(0, f"SELECT {columns} FROM {name}", [], tables, locks, writes=False, point=True),

@@ -18,7 +18,8 @@ from txstore.protocol.classifier import DDL, command_name
 from txstore.protocol.lexer import LONG_STRING, Token, name, statement_ends, tokenize
 from txstore.protocol.requests import Params
 
-MAX_LENGTH, MAX_PARAMETERS = 1_000_000, 32_000
+MAX_LENGTH = 1_000_000
+MAX_PARAMETERS = 32_000
 NUMBERED, QUESTION_MARKS, NAMED, SAVED_ROWS = range(4)  # the styles of parameters; only a restore has the last
 QUERY = "query"
 CONSTRAINTS = "constraints"
@@ -58,11 +59,15 @@ class StatementText(NamedTuple):
 
     def edited(self, edits: list[tuple[Token, str]]) -> StatementText:
         """Replaces these tokens of `sql`."""
-        pieces, shifts, end, grown = [], [], 0, 0
+        pieces = []
+        shifts = []
+        end = 0
+        grown = 0
         for token, new in sorted(edits, key=lambda edit: edit[0].start):
             pieces += [self.sql[end : token.start], new]
             shifts.append((token.start + grown if new else -1, len(new) - (token.end - token.start)))
-            end, grown = token.end, grown + shifts[-1][1]
+            end = token.end
+            grown = grown + shifts[-1][1]
         return self._replace(sql="".join(pieces) + self.sql[end:], shifts=(*self.shifts, shifts))
 
 
@@ -81,7 +86,9 @@ def read(sql: str, style: int) -> StatementText:
     tokens = tokens[skipped:]
     if [token.text for token in tokens[:3]] in _UNLOGGED:  # the store logs everything
         edits.append((tokens.pop(1), ""))
-    kind, name_list, names = _kind(_syntax(sql, tokens, style), tokens, bool(skipped)), None, None
+    kind = _kind(_syntax(sql, tokens, style), tokens, bool(skipped))
+    name_list = None
+    names = None
     if kind == CONSTRAINTS:
         return StatementText(sql[: tokens[-1].end], kind, name_list=_constraint_names(tokens[2:-1]))
     if kind == DDL:
@@ -145,7 +152,8 @@ def quoted_parts(tokens: list[Token]) -> list[list[Token]]:
 
 def value_of(sql: str, tokens: list[Token]) -> tuple[str, str]:
     """Returns the quote and the value."""
-    parts, escape = [sql[each.start : each.end] for each in tokens], ""
+    parts = [sql[each.start : each.end] for each in tokens]
+    escape = ""
     if tokens[0].text == "u":
         parts, escape = (parts[2:-2], parts[-1][-2]) if tokens[-2].text == "uescape" else (parts[2:], "\\")
     if (quote := parts[0][-1]) == "$":

@@ -17,7 +17,9 @@ from typing import Any
 from txstore.errors import TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-MAX_COPIED_ON_LOOP, MAX_COPIED = 256 << 10, MAX_MESSAGE_BYTES  # bytes; see `check_copies`
+# bytes; see `check_copies`
+MAX_COPIED_ON_LOOP = 256 << 10
+MAX_COPIED = MAX_MESSAGE_BYTES
 MAX_ARGUMENT_BYTES = (
     1_000  # total characters or bytes of a call's arguments; measured: no function takes over 1 ms at this size
 )

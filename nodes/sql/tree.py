@@ -41,7 +41,8 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
         value: Any = token
         if token == "{" or token == "(":
             parents.append((current, field))
-            current, field = {"": next(tokens)} if token == "{" else [], ""
+            current = {"": next(tokens)} if token == "{" else []
+            field = ""
             continue
         if token == "}" or token == ")":
             value = current
@@ -55,7 +56,8 @@ def parse(text: str, is_wrapped: bool = True) -> Any:
         elif token == "<>":
             value = None
         if field:
-            current[field], field = value, ""
+            current[field] = value
+            field = ""
         else:
             current.append(value)
     return current[0]
@@ -143,7 +145,10 @@ def _numeric(content: bytes) -> str:
     if head >= 0xC000:
         return {0xC000: numerics.NAN, 0xD000: "Infinity", 0xF000: "-Infinity"}[head]
     if head & 0x8000:
-        is_negative, scale, weight, rest = head & 0x2000, head >> 7 & 63, (head & 63) - (head & 64), content[2:]
+        is_negative = head & 0x2000
+        scale = head >> 7 & 63
+        weight = (head & 63) - (head & 64)
+        rest = content[2:]
     else:
         is_negative = head & 0x4000
         scale = head & 0x3FFF

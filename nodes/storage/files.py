@@ -54,7 +54,8 @@ class FileSystem:
         rest = memoryview(data)
         while rest:
             written = os.pwrite(fd, rest[:WRITE_BYTES], offset)
-            rest, offset = rest[written:], offset + written
+            rest = rest[written:]
+            offset = offset + written
 
     def remove(self, path: Path) -> None:
         path.unlink()

@@ -212,7 +212,9 @@ class Journal:
 
     def _resume(self, segment: Segment) -> None:
         """Continues after the last batch, which it rewrites and syncs first (see the module docstring)."""
-        self._number, self._end, self._written = segment.number, segment.end, segment.size
+        self._number = segment.number
+        self._end = segment.end
+        self._written = segment.size
         self._fd = self._files.open(self._path(segment.number))
         if segment.is_torn:
             self._files.truncate(self._fd, segment.end)
@@ -243,7 +245,8 @@ class Journal:
             if not newer:
                 self._submitted.put(_CLOSE)  # the next call handles it
                 break
-            records, ticket = records + more, newer
+            records = records + more
+            ticket = newer
         return (records, ticket) if ticket else None
 
     def _try_write(self, records: list[bytes]) -> bool:
@@ -308,7 +311,10 @@ class Journal:
             raise
         if self._fd >= 0:
             self._files.close(self._fd)
-        self._fd, self._number, self._end, self._written = fd, number, len(header), written
+        self._fd = fd
+        self._number = number
+        self._end = len(header)
+        self._written = written
         self._remove_old(needed)
 
     def _write_marker(self, newest: int) -> None:

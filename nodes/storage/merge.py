@@ -51,7 +51,8 @@ def merge(bound: BoundStatement, rows: dict[int, ShardRows]) -> Result:
     plan = bound.merge
     if len(rows) == 1:
         (response,) = rows.values()
-        found, count = response.rows, response.row_count
+        found = response.rows
+        count = response.row_count
     elif plan.sql:
         found = _query(plan, rows)
         count = len(found)

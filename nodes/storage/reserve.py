@@ -37,7 +37,8 @@ class DiskReserve:
         disk = os.statvfs(self._directory)
         if disk.f_flag & os.ST_RDONLY:
             return f"the disk of {self._directory} is read-only"
-        free, size = disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
+        free = disk.f_bavail * disk.f_frsize
+        size = disk.f_blocks * disk.f_frsize
         low = self.low_bytes = min(LOW_BYTES, size // LOW_DIVISOR)
         reserve = min(RESERVE_BYTES, low // RESERVE_DIVISOR)
         is_held = self._file.exists()

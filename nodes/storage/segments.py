@@ -110,7 +110,8 @@ class Segment:
             self._check_fields(header, is_torn)
         if not is_torn:
             raise self._corrupt("it does not begin with the header of a journal segment")
-        self.is_blank, self.end = True, 0
+        self.is_blank = True
+        self.end = 0
 
     def _has_header(self) -> bool:
         """Returns whether the header is intact and as expected. Adopts its first sequence if that was unknown."""
@@ -146,7 +147,8 @@ class Segment:
 
     def _sequence_at(self, start: int) -> int:
         """Returns the sequence number of the valid batch at `start`, or -1."""
-        data, head_at = self._data, start + _PREFIX_BYTES
+        data = self._data
+        head_at = start + _PREFIX_BYTES
         if not data.startswith(_MARK, start) or len(data) < start + _OVERHEAD_BYTES:
             return -1
         length, sequence, number = _BATCH.unpack_from(data, head_at)

@@ -125,7 +125,9 @@ class IncomingFile:
     """Implements `IncomingSnapshot`. It replaces any unfinished copy for the same group."""
 
     def __init__(self, stores: SqliteStores, group: str, path: Path) -> None:
-        self._stores, self._group, self._path = stores, group, path
+        self._stores = stores
+        self._group = group
+        self._path = path
         path.unlink(missing_ok=True)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
 
@@ -151,8 +153,10 @@ class ChildFile:
     """Implements `ChildStore`."""
 
     def __init__(self, stores: SqliteStores, group: str, path: str, slots: range) -> None:
-        self.path, self.slots = path, slots
-        self._stores, self._group = stores, group
+        self.path = path
+        self.slots = slots
+        self._stores = stores
+        self._group = group
         self._engine: ChildEngine | None = None
 
     def open(self, content: bytes) -> ChildEngine:

@@ -33,7 +33,8 @@ class ForkServer:
 
     def __init__(self, constants: Constants) -> None:
         server = PostgresServer()
-        space.root, space.constants = server.socket_dir, constants
+        space.root = server.socket_dir
+        space.constants = constants
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._exit_pipe, write_fd = os.pipe()  # the fork server and its children hold this end while they run
         gc.freeze()  # a collection would write to every shared page

@@ -128,7 +128,8 @@ class PendingTask:
 
     def cancel(self) -> None:
         """Ends the task and drops its callback. The caller may keep the task, which would form a reference cycle."""
-        self.is_done, self.callback = True, _ignore_result
+        self.is_done = True
+        self.callback = _ignore_result
         if self.timer is not None:
             self.timer.cancel()
 
@@ -359,7 +360,8 @@ class WorkerPool:
             elif self._idle and self._count_startable(queue):
                 rank = (self._busy.get(queue.flow, 0), self._usage.debt(queue.flow))
                 if rank < best_rank and (worker := self._idle_for(queue)) is not None:
-                    value, best_rank = (queue, worker), rank
+                    value = (queue, worker)
+                    best_rank = rank
         return value
 
     def _count_startable(self, queue: QueueKey) -> int:
@@ -539,12 +541,14 @@ class WorkerPool:
             self._reserved = None
 
     def _detach_task(self, worker: Worker, is_killed: bool = False) -> None:
-        pending, worker.pending = worker.pending, None
+        pending = worker.pending
+        worker.pending = None
         assert pending is not None, "the worker has no task"
         self._busy[pending.flow] -= 1
         if not self._busy[pending.flow]:
             del self._busy[pending.flow]
-        now, cpu_s = self._loop.time(), worker.cpu_s()
+        now = self._loop.time()
+        cpu_s = worker.cpu_s()
         self._usage.charge(pending.flow, now - worker.since if is_killed or cpu_s > LONG_CPU_S else cpu_s, now)
 
     def _make_idle(self, worker: Worker) -> None:

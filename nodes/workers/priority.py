@@ -19,8 +19,12 @@ SESSION_NICENESS = 10  # a session competes with all of the node's processes tog
 CONTENDED_NICENESS = 12
 MAX_NICENESS = 19
 KEEP_PRIORITY = "TXSTORE_KEEP_PRIORITY"  # set this variable on a host that other programs keep busy
-RUNNABLE, SLEEPING, EXITED = psutil.STATUS_RUNNING, psutil.STATUS_SLEEPING, ""
-KILL_AFTER_S, KILL_AFTER_CPU_S = 5.0, 3.0  # an abandoned backend is killed after either
+RUNNABLE = psutil.STATUS_RUNNING
+SLEEPING = psutil.STATUS_SLEEPING
+EXITED = ""
+# an abandoned backend is killed after either
+KILL_AFTER_S = 5.0
+KILL_AFTER_CPU_S = 3.0
 POLL_INTERVAL_S = 0.25
 
 

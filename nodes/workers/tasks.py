@@ -13,7 +13,7 @@ from nodes.core.limits import MAX_BYTES
 from nodes.core.work import Evaluate, ReadRows
 from nodes.pgwire.conversions import DecodeParameters, EncodeRows, ReadCopyData, SplitQuery, WriteCopyData
 from nodes.postgres.client.temp_files import DeleteTempFiles, ReadTempFile, WriteTempFile
-from nodes.postgres.ddl import changes as ddl_changes
+from nodes.postgres.ddl.changes import BackfillPage, PlanDdl
 from nodes.postgres.execution import evaluation
 from nodes.postgres.execution.exclusion import CheckExclusion
 from nodes.postgres.execution.external import EvaluateExternal
@@ -60,7 +60,8 @@ class MergeRows(msgspec.Struct, array_like=True, tag="merge"):
 
     def run(self, evaluator: Evaluator | None) -> tuple[list[Result] | msgspec.Raw, list[int]]:
         results = results_of(self.bounds, {shard: decode_rows(rows) for shard, rows in self.rows.items()})
-        encoded, counts = msgspec.msgpack.encode(results), [result.row_count for result in results]
+        encoded = msgspec.msgpack.encode(results)
+        counts = [result.row_count for result in results]
         if len(encoded) > MAX_BYTES:
             raise results_too_large()
         if not any(bound.from_json for bound in self.bounds):
@@ -98,8 +99,8 @@ class WorkerTask(msgspec.Struct, array_like=True, tag="task"):
     path: str
     work: (
         ReadRows | Evaluate | MergeRows | DigestRows | MeasureTables | PlanStatements | PlanRead | IndexLookup
-        | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | ddl_changes.PlanDdl
-        | ddl_changes.BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
+        | RereadRows | TakeTopN | ComputeValues | NextRows | ConstraintCheck | evaluation.EvaluateGathered | PlanDdl
+        | BackfillPage | WarmUp | MergeChanges | EvaluateExternal | WriteTempFile | ReadTempFile | DeleteTempFiles
         | FillCopy | ReadCache | CleanCache | SameRows | NewRows | EvaluateCode | CheckExclusion | InsertRows
         | CopySlots | RestoreRows | SplitQuery | DecodeParameters | EncodeRows | WriteCopyData | ReadCopyData
     )  # fmt: skip

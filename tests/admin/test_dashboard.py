@@ -129,7 +129,8 @@ def test_a_change_of_an_unknown_kind_is_still_shown() -> None:
 def test_a_silent_cluster_is_shown_with_its_last_known_state(cluster: FakeCluster) -> None:
     before = dashboard.cluster()
     cluster.responses["status"] = Unavailable("no node answers")
-    first, second = dashboard.cluster(), dashboard.cluster()
+    first = dashboard.cluster()
+    second = dashboard.cluster()
     reason = first["verdict"]["reasons"][0]
     assert (reason["headline"], reason["words"]) == ("The cluster has not answered", "no node answers")
     assert first["verdict"]["since"] == second["verdict"]["since"]

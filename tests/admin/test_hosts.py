@@ -20,7 +20,8 @@ PAGE = "/admin/cluster/hosts/"
 @pytest.fixture(autouse=True)
 def _two_hosts(settings, tmp_path, cluster) -> None:
     settings.DATA_DIR = data_dir = DataDir(tmp_path)
-    own, dead = Host(1, "db1"), Host(2, "127.0.0.1", agent_port=1)
+    own = Host(1, "db1")
+    dead = Host(2, "127.0.0.1", agent_port=1)
     setup.create_first(data_dir, own, Topology(nodes=1), {}, "")
     data_dir.hosts_file.write_bytes(msgspec.json.encode([own, dead]))
     data_dir.log_file("sql").write_bytes(b"forgotten\n" + b"line\n" * 300 + b"<b>newest</b> \xff")

@@ -133,7 +133,8 @@ def test_an_id_is_looked_up(admin_client: Client, cluster: FakeCluster) -> None:
 
 def test_the_transaction_page_shows_all_details(admin_client: Client, cluster: FakeCluster) -> None:
     trace = cluster.responses["trace"]
-    trace.transaction, trace.steps = transaction(), STEPS
+    trace.transaction = transaction()
+    trace.steps = STEPS
     response = admin_client.get(f"/admin/transactions/{TXN}/")
     text = text_of(response)
     for expected in (

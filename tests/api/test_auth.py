@@ -49,7 +49,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
     """Stops the wall clock and the monotonic clock, and returns a function that advances them."""
 
     def move(seconds: float) -> None:
-        now, monotonic = timezone.now() + timedelta(seconds=seconds), auth.time.monotonic() + seconds
+        now = timezone.now() + timedelta(seconds=seconds)
+        monotonic = auth.time.monotonic() + seconds
         monkeypatch.setattr(timezone, "now", lambda: now)
         monkeypatch.setattr(auth.time, "monotonic", lambda: monotonic)
 
@@ -159,7 +160,8 @@ def test_a_lookup_that_raced_with_a_change_is_not_cached(client: Any, bob: str, 
 
 def test_the_token_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auth, "MAX_CACHED_TOKENS", 3)
-    cache, entry = auth.TokenCache(), auth.CachedToken(User(), None, 1e18, 1e18)
+    cache = auth.TokenCache()
+    entry = auth.CachedToken(User(), None, 1e18, 1e18)
     for number in range(10):
         cache.put(bytes([number]), entry, cache.generation)
     assert 0 < sum(cache.get(bytes([number])) is not None for number in range(10)) <= 3

@@ -56,7 +56,8 @@ def test_health_reports_every_check_and_its_subjects(api, cluster):
 
 
 def test_events_are_paginated_newest_first(api, events):
-    seen, page_path = [], f"{PATH}/flips?limit=3"
+    seen = []
+    page_path = f"{PATH}/flips?limit=3"
     sizes = []
     while page_path:
         page = api.get(page_path).json()

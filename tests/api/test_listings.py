@@ -56,7 +56,8 @@ def test_shards_are_shown_with_their_slots(api: Any, cluster: FakeCluster) -> No
 
 def test_shards_come_in_the_order_of_their_numbers(api: Any, cluster: FakeCluster) -> None:
     cluster.responses["shards"] = [ShardInfo(f"s{number}", [(0, 1)], [1]) for number in range(12)]
-    found, path = [], "/api/v1/shards?limit=5"
+    found = []
+    path = "/api/v1/shards?limit=5"
     while path:
         page = api.get(path).json()
         found += [shard["name"] for shard in page["results"]]

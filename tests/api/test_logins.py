@@ -21,7 +21,8 @@ from txstore.server.accounts.password_forms import ADDRESS, PERIOD_S, USER, USER
 from txstore.server.api.auth import WRONG_TOKENS
 from txstore.server.config import environment
 
-LOGIN, PASSWORD = "/admin/login/", "right-and-long"
+LOGIN = "/admin/login/"
+PASSWORD = "right-and-long"
 
 
 class Clock:
@@ -88,7 +89,9 @@ def test_after_a_wrong_password_the_next_ones_are_checked_in_the_background(
     increments = {"_foreground": hashing.FIRST_NICENESS, "_background": hashing.REPEATED_NICENESS}
     for name, increment in increments.items():
         monkeypatch.setattr(hashing, name, ThreadPoolExecutor(1, name, hashing._lower_priority, (increment,)))
-    seen, encode, niceness = [], PBKDF2PasswordHasher.encode, os.nice(0)
+    seen = []
+    encode = PBKDF2PasswordHasher.encode
+    niceness = os.nice(0)
     monkeypatch.setattr(PBKDF2PasswordHasher, "encode", lambda *args: seen.append(os.nice(0)) or encode(*args))
     assert [log_in(client).status_code, log_in(client, PASSWORD).status_code] == [200, 302]
     assert seen == [min(niceness + increment, 19) for increment in increments.values()]

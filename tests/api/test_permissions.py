@@ -162,6 +162,7 @@ def test_a_reader_may_not_fence_by_ending_a_transaction(client_for: Any, cluster
 
 
 def test_a_reader_cannot_make_the_server_match_long_texts(client_for: Any, cluster: FakeCluster) -> None:
-    send, long = client_for(["readers"]), "a" * 1_001
+    send = client_for(["readers"])
+    long = "a" * 1_001
     check_problem(send("post", "tokens", {"user": long}), 400, "bad_request")
     check_problem(send("post", "transactions", {"statements": [{"sql": "x"}], "as_of": long}), 400, "bad_request")

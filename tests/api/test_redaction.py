@@ -30,7 +30,8 @@ from txstore.server.models import READ
 
 SECRET = "471147"
 OTHER = ids.to_text(ids.new_txn_id(9 << 16, 2, 1, 2, "c1", b"abc"))
-IN_DOUBT, LIST = "/admin/in-doubt/", "/admin/transactions/"
+IN_DOUBT = "/admin/in-doubt/"
+LIST = "/admin/transactions/"
 
 
 def with_secret() -> TxnSummary:

@@ -21,7 +21,9 @@ def user(name: str, group: str) -> User:
 
 
 def test_an_instance_belongs_to_its_user_and_only_operators_order_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    alice, bob, olga = user("alice", "writers"), user("bob", "writers"), user("olga", "operators")
+    alice = user("alice", "writers")
+    bob = user("bob", "writers")
+    olga = user("olga", "operators")
     monkeypatch.setattr(registry, "MAX_PER_USER", 1)
     registry.register(alice, "shop", "one", **TTL)
     with pytest.raises(Forbidden):

@@ -41,7 +41,8 @@ def test_a_token_is_made_used_shown_and_revoked(bob: Any, client: Any) -> None:
     created = bob("post", body={"lifetime_s": 60})
     assert created.status_code == 201
     reported = created.json()
-    token, id = reported.pop("token"), reported["id"]
+    token = reported.pop("token")
+    id = reported["id"]
     assert created["Location"] == f"{PATH}/{id}"
     assert token.startswith(id)
     assert bob("get", f"{PATH}/{id}").json() == reported
@@ -115,7 +116,8 @@ def test_only_a_superuser_sees_the_tokens_of_others(bob: Any, api: Any) -> None:
 def test_the_list_is_paginated_by_id(api: Any) -> None:
     user = User.objects.get()
     ids = sorted(AuthToken.objects.create(user)[0].token_key for _ in range(5))
-    found, path = [], f"{PATH}?limit=2"
+    found = []
+    path = f"{PATH}?limit=2"
     while path:
         page = api.get(path).json()
         assert len(page["results"]) <= 2

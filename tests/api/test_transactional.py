@@ -21,7 +21,8 @@ class FakeTransaction:
     """Records each call. `fails` maps a call to the error that it raises."""
 
     def __init__(self, calls: list[str], fails: dict[str, StoreError]) -> None:
-        self._calls, self._fails = calls, fails
+        self._calls = calls
+        self._fails = fails
 
     def _do(self, call: str) -> None:
         self._calls.append(call)

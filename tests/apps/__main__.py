@@ -39,7 +39,9 @@ def summary(result: Result | None) -> str:
 
 def report(steps: list[tuple[Application, str]]) -> bool:
     """Prints the differences and the table, and returns whether a difference is not a known one."""
-    rows, lines, has_unknown = [], [], False
+    rows = []
+    lines = []
+    has_unknown = False
     for app, step in steps:
         postgres, store = (saved(log_of(app, step, side)) for side in SIDES)
         found = differences(postgres, store)

@@ -49,7 +49,8 @@ class Application:
         }
 
     def install(self) -> None:
-        requirements, stamp = self.folder / "requirements.txt", self._venv / "installed"
+        requirements = self.folder / "requirements.txt"
+        stamp = self._venv / "installed"
         if not requirements.exists():
             return
         wanted = f"{self.source}\n{requirements.read_text()}"

@@ -63,7 +63,8 @@ def run(command: str, variables: dict[str, str], log: Path) -> Result:
     log.parent.mkdir(parents=True, exist_ok=True)
     log.with_suffix(".json").unlink(missing_ok=True)
     with tempfile.TemporaryDirectory() as folder, log.open("w") as output:
-        report, began = Path(folder, "outcomes"), time.monotonic()
+        report = Path(folder, "outcomes")
+        began = time.monotonic()
         report.touch()
         environment = {**os.environ, **variables, "OUTCOMES": str(report), "PYTHONUNBUFFERED": "1"}
         shell = [*die_with_parent(), "sh", "-ec", command]

@@ -27,7 +27,8 @@ class B(unittest.TestCase):
 
 def test_a_test_that_fails_or_is_left_out_on_one_side_is_a_difference(tmp_path: Path) -> None:
     (tmp_path / "cases.py").write_text(CASES)
-    command, path = f"{sys.executable} -m recorded unittest cases", f"{tmp_path}:{HERE / 'shared'}"
+    command = f"{sys.executable} -m recorded unittest cases"
+    path = f"{tmp_path}:{HERE / 'shared'}"
     results = [run(command, {"PYTHONPATH": path, "SIDE": side}, tmp_path / "log") for side in ("postgres", "store")]
     assert differences(*results) == {
         "cases.A.test_subtest": "failed on txstore, passed on PostgreSQL",

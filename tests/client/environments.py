@@ -65,7 +65,8 @@ class BlockingAdapter:
 
     def _wrap(self, cluster: aio.AsyncCluster) -> BlockingAdapter:
         other = object.__new__(BlockingAdapter)
-        other._loop, other.cluster = self._loop, cluster
+        other._loop = self._loop
+        other.cluster = cluster
         return other
 
     def __getattr__(self, name: str) -> Callable[..., Any]:

@@ -87,14 +87,16 @@ def test_a_call_that_is_cancelled_ends_at_once_and_leaves_nothing_behind(
             with pytest.raises(asyncio.CancelledError):
                 await task
             await until(n1, lambda _: n1.open_connections <= (step == "between attempts"))
-            n1.script, n1.greet = [responds], None
+            n1.script = [responds]
+            n1.greet = None
             assert (await cluster.execute("SELECT 1")).row_count == 1
 
     run_scenario(scenario)
 
 
 def test_a_cancelled_call_does_not_mark_the_node_as_failed(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1, n2 = node(1, silent, responds), node(2)
+    n1 = node(1, silent, responds)
+    n2 = node(2)
 
     async def scenario() -> None:
         async with connect(n1, n2) as cluster:
@@ -173,7 +175,8 @@ def test_a_connection_that_ended_while_the_loop_was_busy_is_not_used(node: MakeN
 
 
 def test_many_tasks_share_few_connections(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
 
     async def scenario() -> None:
         async with connect(n1, n2, max_connections=2) as cluster:
@@ -246,7 +249,8 @@ def test_a_burst_of_calls_dials_only_a_few_times_at_once_and_shares_the_failure(
         async with aio.AsyncCluster.connect("127.0.0.1:1,{}:{}".format(*node.address), **options) as cluster:
             await asyncio.gather(*(cluster.execute("SELECT 1") for _ in range(40)))
 
-    node, env = FakeNode(1), Counting()
+    node = FakeNode(1)
+    env = Counting()
     try:
         asyncio.run(burst())
     finally:

@@ -65,7 +65,8 @@ def test_a_call_that_waits_for_its_answer_ends_and_the_node_sees_its_connection_
 def test_a_call_that_waits_for_a_connection_ends_and_leaves_the_queue(node: Node, threads: ThreadPoolExecutor) -> None:
     silent = node(1, send_attempt_id, responds)
     with connect(silent, max_connections=1) as client:
-        first, second = CancelScope(), CancelScope()
+        first = CancelScope()
+        second = CancelScope()
         calls = [begin(threads, first, lambda: client.execute(WRITE))]
         silent.until(lambda node: len(node.calls) == 1)
         calls.append(begin(threads, second, lambda: client.execute(WRITE)))

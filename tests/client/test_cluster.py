@@ -85,7 +85,8 @@ def test_consecutive_calls_share_a_connection(node: MakeNode, client: MakeClient
 
 
 def test_calls_are_spread_over_the_nodes(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     cluster = client(n1, n2)
     assert [cluster.execute("SELECT 1").rows[0][0] for _ in range(4)] == [1, 2, 1, 2]
 
@@ -98,7 +99,8 @@ def test_threads_get_their_own_answers(node: MakeNode, client: MakeClient) -> No
 
 
 def test_a_dead_node_is_skipped(node: MakeNode, client: MakeClient, env: NoSleepEnvironment) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     n1.kill()
     assert client(n1, n2).execute("SELECT 1").rows[0][0] == 2
     assert env.sleeps == []
@@ -118,7 +120,8 @@ def test_no_call_is_sent_to_a_node_that_stopped_while_idle(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pool, "PROBE_AFTER_S", -1.0)
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     cluster = client(n1, n2, connect_timeout=0.3)
     assert [cluster.execute("SELECT 1").rows[0][0] for _ in range(2)] == [1, 2]
     n1.running.clear()
@@ -127,7 +130,8 @@ def test_no_call_is_sent_to_a_node_that_stopped_while_idle(
 
 
 def test_a_call_lost_before_it_began_is_retried_on_another_node(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, closes_before_id), node(2)
+    n1 = node(1, closes_before_id)
+    n2 = node(2)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert reply.results[0].rows[0][0] == 2
     assert n2.lookups == []
@@ -137,7 +141,8 @@ def test_a_call_lost_before_it_began_is_retried_on_another_node(node: MakeNode, 
 def test_a_loss_before_the_attempt_id_proves_nothing_unless_the_stream_ended_cleanly(
     node: MakeNode, client: MakeClient, step: Any
 ) -> None:
-    n1, n2 = node(1, step), node(2)
+    n1 = node(1, step)
+    n2 = node(2)
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.transaction == ""
@@ -145,7 +150,8 @@ def test_a_loss_before_the_attempt_id_proves_nothing_unless_the_stream_ended_cle
 
 
 def test_a_lost_commit_reply_is_resolved_by_its_status(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, closes_after_id), node(2)
+    n1 = node(1, closes_after_id)
+    n2 = node(2)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert (reply.id, reply.state, reply.commit_ts) == (txn_id(n1.calls[0].request_id), "committed", 99)
     assert (reply.results, reply.results_lost) == ([], True)
@@ -154,7 +160,8 @@ def test_a_lost_commit_reply_is_resolved_by_its_status(node: MakeNode, client: M
 
 
 def test_execute_raises_results_lost_after_a_lost_commit_reply(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, closes_after_id), node(2)
+    n1 = node(1, closes_after_id)
+    n2 = node(2)
     with pytest.raises(ResultsLost) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.outcome == "happened"
@@ -162,7 +169,8 @@ def test_execute_raises_results_lost_after_a_lost_commit_reply(node: MakeNode, c
 
 
 def test_a_lost_attempt_that_was_aborted_is_retried(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, closes_after_id), node(2, txn_status=aborted_status)
+    n1 = node(1, closes_after_id)
+    n2 = node(2, txn_status=aborted_status)
     reply = client(n1, n2).submit(Request([Statement("UPDATE")], 5_000))
     assert (reply.attempts, reply.results_lost) == (2, False)
     assert n2.calls[0].priority == ""  # the time in an id may be older than the request
@@ -170,7 +178,8 @@ def test_a_lost_attempt_that_was_aborted_is_retried(node: MakeNode, client: Make
 
 def test_a_fence_is_retried_until_the_commit_group_answers(node: MakeNode, client: MakeClient) -> None:
     answers = [Unavailable("no leader"), Unavailable("no leader"), TxnStatus(txn_id(1), "committed", "happened", 5)]
-    n1, n2 = node(1, closes_after_id), node(2, txn_status=lambda _: answers.pop(0))
+    n1 = node(1, closes_after_id)
+    n2 = node(2, txn_status=lambda _: answers.pop(0))
     n1.txn_status = n2.txn_status
     assert client(n1, n2).submit(Request([Statement("UPDATE")], 5_000)).commit_ts == 5
 
@@ -179,7 +188,8 @@ def test_a_fence_is_retried_until_the_commit_group_answers(node: MakeNode, clien
 def test_an_outcome_is_unknown_only_if_the_status_is_unknown(
     node: MakeNode, client: MakeClient, txn_status: Any
 ) -> None:
-    n1, n2 = node(1, closes_after_id, txn_status=txn_status), node(2, txn_status=txn_status)
+    n1 = node(1, closes_after_id, txn_status=txn_status)
+    n2 = node(2, txn_status=txn_status)
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.transaction == txn_id(n1.calls[0].request_id)
@@ -187,7 +197,8 @@ def test_an_outcome_is_unknown_only_if_the_status_is_unknown(
 
 
 def test_the_client_resolves_an_outcome_that_the_gateway_does_not_know(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, failed(OutcomeUnknown("stepped down", transaction=txn_id(1)))), node(2)
+    n1 = node(1, failed(OutcomeUnknown("stepped down", transaction=txn_id(1))))
+    n2 = node(2)
     assert client(n1, n2).submit(Request([Statement("UPDATE")], 5_000)).results_lost
 
 
@@ -197,7 +208,8 @@ def test_an_attempt_is_fenced_elsewhere_if_its_node_falls_silent_after_sending_i
 ) -> None:
     monkeypatch.setattr(submission, "RESERVE_S", 4.8)
     monkeypatch.setattr(submission, "RESERVE_SHARE", 1.0)
-    n1, n2 = node(1, silent_after_id), node(2, txn_status=aborted_status)
+    n1 = node(1, silent_after_id)
+    n2 = node(2, txn_status=aborted_status)
     with pytest.raises(Unavailable) as caught:
         client(n1, n2).execute("UPDATE")
     assert caught.value.info.outcome == "did_not_happen"
@@ -206,7 +218,8 @@ def test_an_attempt_is_fenced_elsewhere_if_its_node_falls_silent_after_sending_i
 
 @pytest.mark.alone
 def test_a_node_that_says_nothing_at_all_leaves_the_outcome_unknown(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, silent), node(2)
+    n1 = node(1, silent)
+    n2 = node(2)
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2, timeout=0.3).execute("UPDATE")
     assert caught.value.info.transaction == ""
@@ -218,19 +231,22 @@ def test_a_read_does_not_wait_for_a_silent_node(
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(exchange, "PROBE_INTERVAL_S", 0.05)
-    n1, n2 = node(1, stopped), node(2)
+    n1 = node(1, stopped)
+    n2 = node(2)
     assert client(n1, n2).submit(SELECT).results[0].rows[0][0] == 2
 
 
 @pytest.mark.parametrize("step", [closes_before_id, resets_before_id, closes_after_id])
 def test_a_lost_read_is_repeated_without_asking_for_its_status(node: MakeNode, client: MakeClient, step: Any) -> None:
-    n1, n2 = node(1, step), node(2)
+    n1 = node(1, step)
+    n2 = node(2)
     assert client(n1, n2).submit(SELECT).results[0].rows[0][0] == 2
     assert n2.lookups == []
 
 
 def test_a_request_of_plain_selects_is_read_only_by_default(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, resets_before_id), node(2)
+    n1 = node(1, resets_before_id)
+    n2 = node(2)
     cluster = client(n1, n2)
     assert cluster.execute("Select 1").rows[0][0] == 2
     cluster.submit(Request([Statement("SELECT 1"), Statement("DELETE")], 5_000))
@@ -286,7 +302,8 @@ def test_the_last_error_is_raised_when_the_time_is_up(node: MakeNode, client: Ma
 
 
 def test_a_call_fails_as_unavailable_when_all_nodes_are_dead(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     cluster = client(n1, n2)
     n1.kill()
     n2.kill()

@@ -31,7 +31,9 @@ from txstore.client import Cluster, aio
 from txstore.errors import StoreError
 from txstore.protocol.requests import Request, Statement
 
-TIMEOUT_S, GRACE_S = 0.5, 1.0  # the grace allows for a busy machine; test_deadlines.py has none
+# the grace allows for a busy machine; test_deadlines.py has none
+TIMEOUT_S = 0.5
+GRACE_S = 1.0
 HANDSHAKE_FAULTS: list[Any] = [hangs, half_a_hello, closes, trickles]
 REQUEST_FAULTS: list[Any] = [silent, stopped, silent_after_id, half_response, closes_within_id, unrelated_responses]
 
@@ -119,7 +121,8 @@ def test_calls_end_in_time_if_connecting_hangs(connect: Callable[[str], Any]) ->
 def test_calls_end_in_time_if_name_resolution_hangs(
     connect: Callable[[str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    look_up, released = socket.getaddrinfo, threading.Event()
+    look_up = socket.getaddrinfo
+    released = threading.Event()
 
     def slow(host: Any, *args: Any, **options: Any) -> Any:
         if host == "slow.example":

@@ -79,7 +79,8 @@ def test_a_repeat_of_an_earlier_call_is_marked_as_repeated(node: MakeNode, clien
 
 @pytest.mark.parametrize("loss", [closes_after_id, resets_before_id, stopped])
 def test_resending_recovers_a_lost_answer_with_its_results(node: MakeNode, client: MakeClient, loss: Any) -> None:
-    n1, n2 = node(1, loss), node(2)
+    n1 = node(1, loss)
+    n2 = node(2)
     reply = client(n1, n2).submit(INSERT)
     assert (reply.results[0].rows, reply.results_lost, reply.attempts) == ([[2, None]], False, 2)
     assert [call.request.key for call in (*n1.calls, *n2.calls)] == [KEY, KEY]
@@ -94,7 +95,8 @@ def test_a_commit_by_the_same_call_is_not_marked_as_repeated(node: MakeNode, cli
 
 
 def test_a_refusal_after_a_loss_is_raised_once_the_lost_attempt_is_fenced(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, closes_after_id), node(2, failed(ConstraintViolation("there is one")), txn_status=aborted_status)
+    n1 = node(1, closes_after_id)
+    n2 = node(2, failed(ConstraintViolation("there is one")), txn_status=aborted_status)
     with pytest.raises(ConstraintViolation):
         client(n1, n2).submit(INSERT)
     assert [(lookup.id, lookup.fence) for lookup in n2.lookups] == [(txn_id(n1.calls[0].request_id), True)]
@@ -102,7 +104,8 @@ def test_a_refusal_after_a_loss_is_raised_once_the_lost_attempt_is_fenced(node: 
 
 def test_the_commit_of_a_lost_attempt_overrides_a_later_refusal(node: MakeNode, client: MakeClient) -> None:
     """The first attempt committed, so the second one collided with its row."""
-    n1, n2 = node(1, closes_after_id), node(2, failed(ConstraintViolation("there is one")))
+    n1 = node(1, closes_after_id)
+    n2 = node(2, failed(ConstraintViolation("there is one")))
     reply = client(n1, n2).submit(INSERT)
     assert (reply.id, reply.commit_ts, reply.results_lost) == (txn_id(n1.calls[0].request_id), 99, True)
 
@@ -111,20 +114,23 @@ def test_a_refusal_after_an_attempt_without_an_id_leaves_the_outcome_unknown(
     node: MakeNode, client: MakeClient
 ) -> None:
     """The first attempt may still be running. The client never received its id and so cannot fence it."""
-    n1, n2 = node(1, resets_before_id), node(2, failed(ConstraintViolation("there is one")))
+    n1 = node(1, resets_before_id)
+    n2 = node(2, failed(ConstraintViolation("there is one")))
     with pytest.raises(OutcomeUnknown) as caught:
         client(n1, n2).submit(INSERT)
     assert (caught.value.info.transaction, caught.value.info.retryable) == (KEY, True)
 
 
 def test_an_attempt_that_never_began_leaves_no_doubt(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, closes_before_id), node(2, failed(ConstraintViolation("there is one")))
+    n1 = node(1, closes_before_id)
+    n2 = node(2, failed(ConstraintViolation("there is one")))
     with pytest.raises(ConstraintViolation):
         client(n1, n2).submit(INSERT)
 
 
 def test_key_reused_also_settles_the_earlier_attempts(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, resets_before_id), node(2, failed(KeyReused("belongs to another")))
+    n1 = node(1, resets_before_id)
+    n2 = node(2, failed(KeyReused("belongs to another")))
     with pytest.raises(KeyReused):
         client(n1, n2).submit(INSERT)
 
@@ -158,14 +164,16 @@ def test_a_conflict_is_tried_again_under_the_same_key(node: MakeNode, client: Ma
 
 
 def test_a_select_with_a_key_is_retried_like_any_other(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1, closes_after_id), node(2)
+    n1 = node(1, closes_after_id)
+    n2 = node(2)
     client(n1, n2).submit(Request([Statement("SELECT 1")], 4_000, key=KEY))
     assert len(n2.calls) == 1
 
 
 def test_status_and_fence_take_a_key_and_a_time(node: MakeNode, client: MakeClient) -> None:
     n1 = node(1)
-    cluster, when = client(n1), datetime(2026, 1, 2, tzinfo=UTC)
+    cluster = client(n1)
+    when = datetime(2026, 1, 2, tzinfo=UTC)
     cluster.txn_status(KEY)
     cluster.fence(KEY, since=12)
     cluster.txn_status(KEY, since=when)

@@ -128,7 +128,9 @@ def test_an_unsendable_statement_uses_no_sequence_number(node: MakeNode, run_sce
 
 
 def test_requests_go_first_to_the_node_that_holds_the_transaction(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1, n2, n3 = node(1), node(2), node(3)
+    n1 = node(1)
+    n2 = node(2)
+    n3 = node(3)
 
     async def scenario(cluster: Any) -> None:
         for _ in range(4):
@@ -178,7 +180,8 @@ def test_concurrent_calls_are_refused(node: MakeNode) -> None:
 
 
 def test_requests_in_an_attached_transaction_have_no_sequence_number(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
 
     async def scenario(cluster: Any) -> None:
         await cluster.transaction().begin()
@@ -192,7 +195,8 @@ def test_requests_in_an_attached_transaction_have_no_sequence_number(node: MakeN
 
 
 def test_a_lost_statement_in_an_attached_transaction_is_not_repeated(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     n1.txn_script = n2.txn_script = [lost]
 
     async def scenario(cluster: Any) -> None:

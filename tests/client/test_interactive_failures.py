@@ -19,7 +19,8 @@ RunScenario = Callable[..., Any]
 def test_a_lost_request_is_resent_to_another_node_with_the_same_number(
     node: MakeNode, run_scenario: RunScenario, loss: Any
 ) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     n1.txn_script = [loss]
 
     async def scenario(cluster: Any) -> None:

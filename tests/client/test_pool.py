@@ -48,7 +48,8 @@ def call_all(threads: ThreadPoolExecutor, cluster: Any, count: int) -> list[Futu
 
 def test_no_node_gets_more_than_max_connections(node: MakeNode, client: MakeClient, threads: Any) -> None:
     gate = Gate()
-    n1, n2 = node(1, gate), node(2, gate)
+    n1 = node(1, gate)
+    n2 = node(2, gate)
     cluster = client(n1, n2, max_connections=3, timeout=30.0)
     calls = call_all(threads, cluster, 20)
     n1.until(lambda _: len(gate.waiting) == 6)
@@ -76,7 +77,8 @@ def test_a_call_that_gets_no_connection_in_time_did_not_happen(
 def test_a_call_that_waits_is_served_when_the_one_before_it_fails(
     node: MakeNode, client: MakeClient, threads: Any
 ) -> None:
-    reached, resume = threading.Event(), threading.Event()
+    reached = threading.Event()
+    resume = threading.Event()
 
     def lost(peer: FakeConnection, call: Any) -> None:
         reached.set()
@@ -157,7 +159,8 @@ def test_connections_are_replaced_when_the_credential_changes(
 
 @pytest.mark.alone
 def test_one_call_a_second_probes_a_failed_node(node: MakeNode, client: MakeClient, env: NoSleepEnvironment) -> None:
-    n1, n2 = node(1, greet=hangs), node(2)
+    n1 = node(1, greet=hangs)
+    n2 = node(2)
     cluster = client(n1, n2, connect_timeout=0.1)
 
     def tries(calls: int) -> int:
@@ -180,7 +183,8 @@ def test_a_silent_node_is_abandoned_early_and_its_idle_connections_are_distruste
     node: MakeNode, client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("txstore.client.exchange.PROBE_INTERVAL_S", 0.1)
-    n1, n2 = node(1, stopped), node(2)
+    n1 = node(1, stopped)
+    n2 = node(2)
     cluster = client(n1, n2, timeout=30.0, connect_timeout=0.2)
     assert cluster.query("SELECT 1")[0][0] == 2
     n1.running.set()
@@ -204,7 +208,8 @@ def test_the_client_waits_for_a_slow_call_while_its_node_answers_pings(
 
         threading.Thread(target=answer, daemon=True).start()
 
-    n1, n2 = node(1, late), node(2)
+    n1 = node(1, late)
+    n2 = node(2)
     n1.on_status = pings.release
     cluster = client(n1, n2, timeout=30.0)
     assert cluster.query("SELECT 1")[0][0] == 1

@@ -173,7 +173,8 @@ def test_retries_end_at_the_timeout(node: MakeNode, run_scenario: RunScenario) -
 
 
 def test_a_node_that_closes_at_once_costs_only_one_try(node: MakeNode, run_scenario: RunScenario) -> None:
-    n1, n2 = node(1, greet=closes), node(2)
+    n1 = node(1, greet=closes)
+    n2 = node(2)
 
     async def scenario(cluster: Any) -> None:
         async with cluster.transaction() as txn:

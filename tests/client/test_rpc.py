@@ -21,7 +21,8 @@ def no_quorum(lookup: TxnLookupRequest) -> StoreError:
 
 
 def test_a_status_is_looked_up_at_another_node_if_one_is_down(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     n1.kill()
     txn_status = client(n1, n2).txn_status(txn_id(4))
     assert (txn_status.state, txn_status.outcome) == ("committed", "happened")

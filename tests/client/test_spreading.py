@@ -104,7 +104,8 @@ def test_a_retry_finds_the_only_gateway_that_serves(node: MakeNode, client: Make
 
 def test_concurrent_calls_fill_one_gateway_after_another(env: Any) -> None:
     addresses = {number: ("db", number) for number in (1, 2, 3)}
-    directory, running = NodeDirectory([addresses[1]], discovers=True), Counter[int]()
+    directory = NodeDirectory([addresses[1]], discovers=True)
+    running = Counter[int]()
     directory.update(NodeList(1, addresses), 0, b"cluster")
     balancer = LoadBalancer(directory, env, (), running.__getitem__)
     balancer.on_gateway_hint(0, 0)
@@ -116,7 +117,8 @@ def test_concurrent_calls_fill_one_gateway_after_another(env: Any) -> None:
 def test_a_listed_address_that_never_answers_delays_ever_fewer_calls(env: Any) -> None:
     directory = NodeDirectory([("db", 1)], discovers=True)
     directory.update(NodeList(1, {1: ("db", 1), 2: ("behind-a-firewall", 2)}), 0, b"cluster")
-    balancer, tries = LoadBalancer(directory, env, (), lambda node: 0), 0
+    balancer = LoadBalancer(directory, env, (), lambda node: 0)
+    tries = 0
     for _ in range(600):
         balancer.on_gateway_hint(0, 2)
         if balancer.gateways().next()[0] == 1:

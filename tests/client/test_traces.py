@@ -28,7 +28,8 @@ def test_a_trace_is_requested_by_id(node: MakeNode, client: MakeClient) -> None:
 
 
 def test_another_node_is_asked_when_one_is_gone(node: MakeNode, client: MakeClient) -> None:
-    n1, n2 = node(1), node(2)
+    n1 = node(1)
+    n2 = node(2)
     n1.kill()
     cluster = client(n1, n2)
     assert cluster.transactions().since_us == {2: 5}

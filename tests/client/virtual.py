@@ -170,7 +170,8 @@ class VirtualSocket:
 
     async def receive(self, seconds: float, min_bytes: int = 1) -> bytes:
         assert self.is_open, "the client read from a closed connection"
-        until, received = self._model.now + max(0.0, seconds), b""
+        until = self._model.now + max(0.0, seconds)
+        received = b""
         while len(received) < min_bytes:
             if not self._pending or self._pending[0][0] > until:
                 self._model.now = until
@@ -204,7 +205,8 @@ class PlainSession:
     """Replaces the client's TlsSession, whose handshakes would take most of the time of thousands of examples.
     test_hanging_nodes.py has the same faults with real TLS."""
 
-    is_established, has_partial_record = True, False
+    is_established = True
+    has_partial_record = False
     encrypt = decrypt = output = bytes
 
     def __init__(self, context: object) -> None:
@@ -220,7 +222,9 @@ class VirtualNode:
 
     def __init__(self, socket: VirtualSocket, model: ClusterModel, plan: FaultPlan) -> None:
         self.is_stalled = False
-        self._socket, self._model, self._plan = socket, model, plan
+        self._socket = socket
+        self._model = model
+        self._plan = plan
         self._decoder = FrameDecoder(MAX_CLIENT_BYTES)
         self._is_introduced = self._is_dead = False
 
@@ -249,7 +253,8 @@ class VirtualNode:
             self._send(StatusResponse(message.request_id, {}))
 
     def _on_call(self, call: ExecuteRequest) -> None:
-        plan, behavior = self._plan, self._plan.call
+        plan = self._plan
+        behavior = self._plan.call
         if behavior in ("conflict", "later"):
             error = Conflict("wounded") if behavior == "conflict" else Unavailable("no quorum")
             self._send(AttemptStarted(call.request_id, self._model.begin(0, False)))

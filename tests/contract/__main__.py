@@ -24,7 +24,8 @@ REPORT_EVERY = 250
 
 def _run_seed(seed: int) -> tuple[int, int, list[str]]:
     """Returns the seed, the number of membership changes, and the failures."""
-    failures, changed = [], 0
+    failures = []
+    changed = 0
     for core in (PaxosReplica, RaftReplica):
         for kind in (RandomSchedule, ChangingMembers):
             schedule = kind(core, seed)
@@ -42,7 +43,9 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first of the consecutive seeds")
     arguments = parser.parse_args()
     seeds = range(arguments.first, arguments.first + arguments.seeds)
-    began, failed, changes = time.monotonic(), 0, 0
+    began = time.monotonic()
+    failed = 0
+    changes = 0
     with multiprocessing.get_context("fork").Pool(PROCESSES) as pool:
         for done, (seed, changed, failures) in enumerate(pool.imap(_run_seed, seeds), start=1):
             changes += changed

@@ -110,7 +110,8 @@ class ChangingMembers(RandomSchedule):
 
     def lose_store(self) -> None:
         """Spares a store with data that is neither in the node's log nor in another voter's store."""
-        cluster, node = self.cluster, self.cluster.nodes[-1]
+        cluster = self.cluster
+        node = self.cluster.nodes[-1]
         if node in cluster.up():
             others = set(cluster[node].configuration.members.voters) - {node}
             if any(self._can_stand_in(other, cluster[node].first_slot - 1) for other in others):

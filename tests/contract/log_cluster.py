@@ -146,12 +146,14 @@ class LogCluster:
     def lose_store(self, node: int) -> None:
         """Restarts the node with its journal and an empty store."""
         self.crash(node)
-        self.members[node].applied, self.members[node].stored = [], 0
+        self.members[node].applied = []
+        self.members[node].stored = 0
         self.start(node)
 
     def join_record(self, leader: int) -> ReplicaAdded | None:
         """Returns the members that this leader would announce, or None if it does not serve or is not settled."""
-        config, core = self.members[leader].config, self[leader]
+        config = self.members[leader].config
+        core = self[leader]
         is_announced = self.serving(leader) and core.configuration == config and core.is_config_stable
         return ReplicaAdded(*config) if config is not None and is_announced else None
 
@@ -167,7 +169,9 @@ class LogCluster:
             return False
         self.crash(node)
         member = self.members[node]
-        member.journal, member.applied, member.stored = list(map(msgspec.msgpack.encode, tombstone)), [], 0
+        member.journal = list(map(msgspec.msgpack.encode, tombstone))
+        member.applied = []
+        member.stored = 0
         return True
 
     def up(self) -> list[int]:
@@ -249,7 +253,8 @@ class LogCluster:
             return False
         if snapshot.position.slot < member.core.first_slot - 1:
             return False
-        member.applied, member.stored = list(snapshot.applied), snapshot.position.slot
+        member.applied = list(snapshot.applied)
+        member.stored = snapshot.position.slot
         member.core.install(snapshot.position, snapshot.epoch, snapshot.config)
         self.pump(node)
         return True

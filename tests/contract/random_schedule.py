@@ -151,7 +151,8 @@ class RandomSchedule:
 
     def drop_journal(self) -> None:
         for node in self.cluster.up():
-            core, member = self.cluster[node], self.cluster.members[node]
+            core = self.cluster[node]
+            member = self.cluster.members[node]
             if not member.unsynced:
                 is_log_empty = core.first_slot > core.last_slot
                 self.cluster.drop_journal(node, entries=not is_log_empty or self.rng.random() < 0.5)

@@ -136,7 +136,8 @@ def test_a_heartbeat_that_no_read_waits_for_is_answered_when_the_follower_beats(
 
 
 def test_a_leader_stays_while_its_followers_are_slow(cluster: LogCluster) -> None:
-    epoch, slow = cluster[1].epoch, cluster.timing.election_min - 2 * cluster.timing.heartbeat
+    epoch = cluster[1].epoch
+    slow = cluster.timing.election_min - 2 * cluster.timing.heartbeat
     for tick in range(20 * slow):
         for node in cluster.nodes if tick % slow == 0 else (1,):
             cluster.tick(node)
@@ -442,7 +443,8 @@ def test_a_leader_outlasts_a_silence_within_the_grace_and_no_longer_one(core: Co
     cluster = LogCluster(core, timing=timing)
     leader = cluster.elect()
     cluster.run(timing.heartbeat)
-    epoch, others = cluster[leader].epoch, tuple(node for node in cluster.up() if node != leader)
+    epoch = cluster[leader].epoch
+    others = tuple(node for node in cluster.up() if node != leader)
     cluster.partition((leader,), others)
     cluster.run(timing.grace)
     assert cluster.leaders() == [leader]

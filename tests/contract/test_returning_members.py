@@ -86,7 +86,8 @@ def test_a_node_that_missed_its_removal_keeps_what_it_has_acknowledged_since_its
 
 
 def test_late_answers_of_the_deleted_replica_do_not_get_a_learner_promoted(core: Core) -> None:
-    cluster, answers = started(core), []
+    cluster = started(core)
+    answers = []
     cluster.effects_hook = lambda node, effects: answers.extend(
         (effects.sends + effects.sends_after_sync) * (node == 3)
     )

@@ -32,7 +32,8 @@ class Model:
             name: GroupState(name, Members(voters), 0, frozenset(), size)
             for name, voters in initial_placement(nodes, shards, replicas).items()
         }
-        self.membership, self.shards = ClusterMembership(), ShardMap(shards)
+        self.membership = ClusterMembership()
+        self.shards = ShardMap(shards)
         self.without_store: set[tuple[str, int]] = set()
         self.clock_ms = 0
         self._initial = (replicas, len(self.groups["s0"].voters))
@@ -79,7 +80,9 @@ class Model:
 
     def settle(self, seed: int = 0) -> list[Move]:
         """Finishes the moves in a random order, until there are no more. No placement may come back."""
-        rng, done, seen = random.Random(seed), list[Move](), set[Any]()
+        rng = random.Random(seed)
+        done = list[Move]()
+        seen = set[Any]()
         while moves := self.plan():
             assert len(moves) <= self.membership.settings.max_moves
             done.append(rng.choice(moves))
@@ -148,7 +151,8 @@ def test_unequal_shards_end_within_a_fifth_of_the_mean_and_noise_moves_nothing_b
 @pytest.mark.parametrize("offset", sampled(range(200), 40))
 def test_any_cluster_converges_to_distinct_hosts_and_as_many_zones_as_possible(seed: int, offset: int) -> None:
     rng = random.Random(seed + offset)
-    model, zones = Model(rng.randint(1, 5), rng.randint(1, 12)), rng.randint(1, 4)
+    model = Model(rng.randint(1, 5), rng.randint(1, 12))
+    zones = rng.randint(1, 4)
     for node in range(1, rng.randint(7, 12)):
         host = rng.randint(1, 7) if node > 2 else node
         model.add(node, host=f"h{host}", zone=f"z{host % zones}")

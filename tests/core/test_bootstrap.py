@@ -171,7 +171,8 @@ def test_the_bootstrap_waits_while_one_disk_is_stalled(stuck: int) -> None:
 
 @pytest.mark.parametrize("lost", range(30))
 def test_the_bootstrap_survives_any_single_lost_message(lost: int) -> None:
-    cluster, count = Cluster(), 0
+    cluster = Cluster()
+    count = 0
     for _ in range(6):
         cluster.tick()
         while cluster.network or cluster.unsaved:
@@ -189,7 +190,8 @@ def test_the_bootstrap_survives_any_single_lost_message(lost: int) -> None:
 @pytest.mark.parametrize("node", NODES)
 @pytest.mark.parametrize("step", range(40))
 def test_a_restart_at_any_step_changes_nothing(node: int, step: int) -> None:
-    cluster, count = Cluster(), 0
+    cluster = Cluster()
+    count = 0
     for _ in range(8):
         cluster.tick()
         while cluster.network or cluster.unsaved:
@@ -207,7 +209,8 @@ def test_a_restart_at_any_step_changes_nothing(node: int, step: int) -> None:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("offset", range(40))
 def test_loss_repeats_reordering_and_restarts_never_complete_too_early(seed: int, offset: int) -> None:
-    cluster, rng = Cluster(), random.Random(seed + offset)
+    cluster = Cluster()
+    rng = random.Random(seed + offset)
     for _ in range(400):
         action = rng.random()
         if action < 0.1:

@@ -251,12 +251,14 @@ class Model:
             held[resource] = JOIN[held[resource]][mode] if resource in held else mode
 
     def target(self, txn: bytes, resource: Resource) -> int:
-        now, mode = self.held.get(txn, {}).get(resource), self.requests[txn][resource]
+        now = self.held.get(txn, {}).get(resource)
+        mode = self.requests[txn][resource]
         return mode if now is None else JOIN[now][mode]
 
     def blockers(self, txn: bytes) -> tuple[set[bytes], set[bytes]]:
         """Returns the conflicting holders, and the older conflicting waiters."""
-        holders, waiters = set(), set()
+        holders = set()
+        waiters = set()
         for resource in self.requests[txn]:
             target = self.target(txn, resource)
             if self.held.get(txn, {}).get(resource) == target:
@@ -294,7 +296,8 @@ def random_request(rng: random.Random) -> dict[Resource, int]:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("offset", range(60))
 def test_random_transactions_never_conflict_and_all_of_them_end(seed: int, offset: int) -> None:
-    rng, model = random.Random(seed + offset), Model()
+    rng = random.Random(seed + offset)
+    model = Model()
     txns = [b"%02d" % number for number in range(8)]
     for _ in range(80):
         txn = rng.choice(txns)

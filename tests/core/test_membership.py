@@ -77,7 +77,8 @@ def test_members_survive_the_journal() -> None:
 
 @given(seed=st.integers(0, 1 << 32))
 def test_the_steps_reach_any_goal_after_any_interruptions_and_add_before_they_remove(seed: int) -> None:
-    rng, nodes = random.Random(seed), range(1, 9)
+    rng = random.Random(seed)
+    nodes = range(1, 9)
     members = Members(tuple(rng.sample(nodes, rng.randint(1, 5))))
     for _ in range(20):
         goal = tuple(rng.sample(nodes, rng.randint(1, 5)))

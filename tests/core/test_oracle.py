@@ -125,7 +125,10 @@ def test_o07_the_counter_carries_into_the_milliseconds() -> None:
 def test_no_value_is_issued_twice_across_leaders(seed: int, offset: int) -> None:
     """Mixes O01, O02 and O05 at random: clocks jump, leaders change, and reservations are applied late or lost."""
     rng = random.Random(seed + offset)
-    oracle, reserved, last, in_log = Oracle(), 0, 0, [0]
+    oracle = Oracle()
+    reserved = 0
+    last = 0
+    in_log = [0]
     oracle.become_leader(0)
     for _ in range(300):
         clock = CLOCK_MS + rng.randrange(-8_000, 8_000)

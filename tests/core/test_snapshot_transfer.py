@@ -16,7 +16,10 @@ from nodes.core.snapshot_transfer import (
     SnapshotSender,
 )
 
-TRANSFER_ID, EPOCH, SLOT, CHUNK_BYTES = 7, 3, 40, 10
+TRANSFER_ID = 7
+EPOCH = 3
+SLOT = 40
+CHUNK_BYTES = 10
 
 
 def chunk(offset: int, number: int = TRANSFER_ID, epoch: int = EPOCH, size: int = 95) -> SnapshotChunk:
@@ -90,7 +93,8 @@ def test_the_store_arrives_intact_despite_any_fault(seed: int, offset: int) -> N
     content = rng.randbytes(rng.randint(1, 150))
     sender = SnapshotSender(TRANSFER_ID, len(content), CHUNK_BYTES)
     receiver: SnapshotReceiver | None = None
-    written, restarts = bytearray(), 3
+    written = bytearray()
+    restarts = 3
     in_flight: list[SnapshotChunk | ChunkAck] = []
     for _ in range(20_000):
         if sender.is_done:
@@ -101,7 +105,8 @@ def test_the_store_arrives_intact_despite_any_fault(seed: int, offset: int) -> N
             data = content[offset : offset + CHUNK_BYTES]
             in_flight.append(SnapshotChunk(TRANSFER_ID, EPOCH, SLOT, len(content), offset, data))
         if restarts and rng.random() < 0.02:
-            receiver, restarts = None, restarts - 1
+            receiver = None
+            restarts = restarts - 1
             written.clear()
         if not in_flight or rng.random() < 0.1:
             continue

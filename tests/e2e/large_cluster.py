@@ -27,7 +27,8 @@ from tests.support.waiting import eventually
 from txstore.server.operations import members
 
 SCHEMA = "CREATE TABLE orders (id bigint PRIMARY KEY, customer int NOT NULL, total numeric(12, 2), note text)"
-FEW_ROWS, COPY_ROWS = 1_000, 250_000
+FEW_ROWS = 1_000
+COPY_ROWS = 250_000
 MAX_RESIDENT_MB = 1024
 HOURS_S = 4 * 3600.0
 
@@ -45,7 +46,8 @@ def peak_resident_mb(is_done: threading.Event) -> int:
 
 @contextmanager
 def measured(step: str) -> Iterator[None]:
-    is_done, started = threading.Event(), time.monotonic()
+    is_done = threading.Event()
+    started = time.monotonic()
     with ThreadPoolExecutor(1) as thread:
         peak = thread.submit(peak_resident_mb, is_done)
         try:
@@ -133,7 +135,8 @@ def run(folder: Path, rows: int) -> int:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.large_cluster", description=__doc__)
     parser.add_argument("--rows", type=int, default=10_000_000)
-    rows, folder = parser.parse_args().rows, Path(tempfile.mkdtemp(prefix="large-cluster-"))
+    rows = parser.parse_args().rows
+    folder = Path(tempfile.mkdtemp(prefix="large-cluster-"))
     return keep_on_failure(folder, lambda: run(folder, rows))
 
 

@@ -179,7 +179,8 @@ def test_a_refused_transaction_is_not_retried(store):
 
 
 def test_a_table_that_is_dropped_meanwhile_is_made_again(store):
-    store.exists, store.turns = False, {}
+    store.exists = False
+    store.turns = {}
     assert Canary(store, (1, 2)).run().state == "ok"
 
 

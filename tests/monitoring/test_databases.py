@@ -33,7 +33,8 @@ def test_a_low_limit_on_prepared_transactions_is_reported_with_the_setting(max_p
 
 @pytest.mark.parametrize(("age_s", "state"), [(59, OK), (60, WARN), (600, FAIL)])
 def test_an_old_prepared_transaction_is_reported_with_its_owner_and_advice(age_s, state):
-    (foreign,), (own,) = evaluate(with_prepared("nightly", age_s)), evaluate(with_prepared("txstore:abc:1:2:0", age_s))
+    (foreign,) = evaluate(with_prepared("nightly", age_s))
+    (own,) = evaluate(with_prepared("txstore:abc:1:2:0", age_s))
     assert (foreign.state, own.state, foreign.value) == (state, state, age_s)
     if state != OK:
         assert f"'nightly' of app for {age_s} s: its program, or you, must end it" in foreign.message

@@ -15,7 +15,8 @@ from monitoring.health.diagnosis import CheckRecord, HealthVerdict, LiveSample, 
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR_S = 3_600.0
-NODE, GROUP = ("node_answers", "n2"), ("group_leader", "s1")
+NODE = ("node_answers", "n2")
+GROUP = ("group_leader", "s1")
 WORKER, BEAT, CHECKS = ((WATCHDOG, subject) for subject in ("worker", "beat", "checks"))
 
 

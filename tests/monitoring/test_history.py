@@ -128,7 +128,8 @@ def test_the_measurement_counts_alarms_and_missed_doublings():
 def test_the_command_measures_the_history_of_the_data_dir():
     with pytest.raises(CommandError, match="three days"):
         call_command("baselines")
-    now, out = int(time.time()) // MINUTE, io.StringIO()
+    now = int(time.time()) // MINUTE
+    out = io.StringIO()
     rng = Random(0)
     for minute in range(now - 3 * baseline.DAY, now):
         store.write(MINUTE, minute * MINUTE, Period({"cpu:n1": rng.uniform(0.2, 0.22)}))

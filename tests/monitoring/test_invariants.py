@@ -12,7 +12,8 @@ from monitoring.invariants import expectation
 from monitoring.invariants.checking import conclusion
 from monitoring.invariants.search import search
 
-LAST_OK, NOW = 1_000, 10**9
+LAST_OK = 1_000
+NOW = 10**9
 
 
 @dataclass

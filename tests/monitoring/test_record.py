@@ -13,7 +13,9 @@ from monitoring.health.record import CheckRun, last_id, load_states, prune, reco
 from monitoring.models import CheckResult, CheckState, HealthEvent
 
 NOW = datetime(2026, 3, 1, 12, 34, 56, tzinfo=UTC)
-SECOND, HOUR, DAY = timedelta(seconds=1), timedelta(hours=1), timedelta(days=1)
+SECOND = timedelta(seconds=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 
 pytestmark = pytest.mark.django_db
 
@@ -148,7 +150,8 @@ def test_an_old_hour_keeps_its_first_worst_result():
 
 
 def test_an_hour_is_pruned_when_all_of_it_is_a_day_old():
-    first, second = add_result(NOW - DAY - timedelta(minutes=34)), add_result(NOW - DAY - SECOND)
+    first = add_result(NOW - DAY - timedelta(minutes=34))
+    second = add_result(NOW - DAY - SECOND)
     assert prune(NOW) == 0
     assert prune(NOW + timedelta(minutes=26)) == 1
     assert result_ids() == [first] != [second]

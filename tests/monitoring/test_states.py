@@ -30,7 +30,8 @@ thresholds = st.integers(1, 5)
 
 def run(samples: list[str | CheckSample], consecutive: int = 2) -> tuple[SubjectState, list[Transition]]:
     """Applies the samples five seconds apart, and returns the final state and all events."""
-    subject_state, changes = None, []
+    subject_state = None
+    changes = []
     for number, given_sample in enumerate(samples):
         sample = given_sample if isinstance(given_sample, CheckSample) else CheckSample("n1", given_sample, f"{number}")
         subject_state, change = apply_sample(subject_state, sample, START + number * timedelta(seconds=5), consecutive)
@@ -124,7 +125,8 @@ def test_enough_equal_samples_always_decide(history, last, consecutive):
 def test_events_join_up_and_end_at_the_state(samples, consecutive):
     subject_state, changes = run(samples, consecutive)
     first = run(samples[:1], consecutive)[0].state
-    befores, afters = [c.before for c in changes], [c.after for c in changes]
+    befores = [c.before for c in changes]
+    afters = [c.after for c in changes]
     assert [first, *afters] == [*befores, subject_state.state]
     assert all(change.before != change.after for change in changes)
 
@@ -136,7 +138,8 @@ def test_an_event_goes_no_further_than_every_one_of_the_last_samples(samples, co
         subject_state, change = apply_sample(subject_state, CheckSample("n1", state, ""), START, consecutive)
         if change is not None:
             last = [SEVERITY[each] for each in samples[max(0, number + 1 - consecutive) : number + 1]]
-            before, after = SEVERITY[change.before], SEVERITY[change.after]
+            before = SEVERITY[change.before]
+            after = SEVERITY[change.after]
             assert after == (min(last) if after > before else max(last))
 
 

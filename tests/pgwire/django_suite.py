@@ -57,7 +57,8 @@ def main() -> int:
     parser.add_argument("modules", nargs="*", help="modules, classes or tests; all by default")
     parser.add_argument("--jobs", type=int, default=2, help="how many batches run at once")
     parser.add_argument("--reuse", action="store_true", help="take PostgreSQL's results from the last run of a batch")
-    arguments, suite = parser.parse_args(), fetch()
+    arguments = parser.parse_args()
+    suite = fetch()
 
     def on_both(batch: list[str]) -> tuple[Result, Result]:
         earlier = arguments.reuse and comparison.saved(log_of(batch, POSTGRES))
@@ -68,7 +69,8 @@ def main() -> int:
     expected = passed = unlisted = 0
     with ThreadPoolExecutor(arguments.jobs) as pool:
         for batch, (postgres, store) in zip(batches, pool.map(on_both, batches), strict=True):
-            counted, failures = postgres.having("passed"), unlisted_failures(postgres, store)
+            counted = postgres.having("passed")
+            failures = unlisted_failures(postgres, store)
             expected += len(counted)
             passed += len(counted & store.having("passed"))
             unlisted += len(failures)

@@ -82,7 +82,8 @@ def transfers(server: SqlServer, rows: int) -> Iterator[None]:
     is_done = threading.Event()
 
     def work() -> int:
-        count, change = 0, "UPDATE t{} SET balance = balance + {} WHERE id = {}"
+        count = 0
+        change = "UPDATE t{} SET balance = balance + {} WHERE id = {}"
         with server.connect() as connection:
             while not is_done.wait(0.05):
                 steps = [
@@ -107,7 +108,8 @@ def main() -> int:
     rows = parser.parse_args().rows
     with tempfile.TemporaryDirectory() as folder, reference() as postgres, serve_sql(Path(folder, "cluster")) as server:
         first, second, third = (create(postgres, name) for name in ("first", "second", "third"))
-        store, archive = make_conninfo(**server.options()), Path(folder, "archive")
+        store = make_conninfo(**server.options())
+        archive = Path(folder, "archive")
         fill(first, rows)
         move(first, store, archive)
         move(store, second, archive)

@@ -12,7 +12,8 @@ import psycopg
 from nodes.pgwire.messages import MessageReader, cells, framed, strings
 from tests.support.waiting import TIMEOUT_S
 
-SYNC, FLUSH = framed(b"S"), framed(b"H")
+SYNC = framed(b"S")
+FLUSH = framed(b"H")
 
 
 def query(sql: str) -> bytes:
@@ -66,7 +67,8 @@ class RawConnection:
         """Returns the answers until ReadyForQuery or the end, without the parts in which servers differ."""
         responses: list[str] = []
         while head := self._file.read(5):
-            kind, body = chr(head[0]), self._file.read(int.from_bytes(head[1:], "big") - 4)
+            kind = chr(head[0])
+            body = self._file.read(int.from_bytes(head[1:], "big") - 4)
             if kind == "E":
                 responses.append("E " + next(each[1:] for each in body.split(b"\0") if each[:1] == b"C").decode())
             elif kind == "T":

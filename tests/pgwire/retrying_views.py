@@ -21,7 +21,9 @@ def sold(alias: str) -> int:
 
 
 def compete(alias: str) -> None:
-    both, runs, before = Barrier(2), [], sold(alias)
+    both = Barrier(2)
+    runs = []
+    before = sold(alias)
 
     @retrying_atomic(alias)
     def view(_: int) -> None:

@@ -21,7 +21,8 @@ def differences(server: SqlServer, database: str, script: str) -> str:
         for line in map(str.strip, script.strip().splitlines()):
             sql, _, mark = line.removeprefix("B ").partition(" -- ")
             ours, theirs = (b, their_b) if line.startswith("B ") else (a, their_a)
-            (answer, message), expected = _answer(ours, sql), "0A000" if mark == "refused" else _answer(theirs, sql)[0]
+            (answer, message) = _answer(ours, sql)
+            expected = "0A000" if mark == "refused" else _answer(theirs, sql)[0]
             if answer != expected or bool(message) != bool(mark):
                 found.append(f"{line}: {expected}, but the store says {answer} {message}")
     return "\n".join(found)

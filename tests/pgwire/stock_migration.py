@@ -39,7 +39,8 @@ def migration_of(app: str) -> migrations.Migration:
 def main(app: str) -> None:
     settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "txstore"}})
     django.setup()
-    state, executor = ProjectState(), MigrationExecutor(connection)
+    state = ProjectState()
+    executor = MigrationExecutor(connection)
     fields = [("id", models.IntegerField(primary_key=True)), ("town", models.TextField())]
     state.add_model(ModelState(app, "Person", fields))
     executor.recorder.ensure_schema()

@@ -51,7 +51,8 @@ def login_error(server: SqlServer, user: str, **options: Any) -> str:
 
 
 def test_a_wrong_password_and_an_unknown_user_look_alike(server: SqlServer) -> None:
-    wrong, unknown = login_error(server, "reader", password="x"), login_error(server, "unknown")
+    wrong = login_error(server, "reader", password="x")
+    unknown = login_error(server, "unknown")
     assert "password authentication failed" in wrong
     assert wrong.replace("reader", "unknown") == unknown
 
@@ -108,12 +109,15 @@ def test_changed_rights_and_passwords_take_effect(server: SqlServer) -> None:
 
 
 def test_tls_binds_the_password_to_the_certificate(server: SqlServer, tmp_path: Path) -> None:
-    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=localhost")
-    now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(days=1)
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=localhost")
+    now = datetime.datetime.now(datetime.UTC)
+    day = datetime.timedelta(days=1)
     certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, now - day, now + day).sign(
         key, hashes.SHA384()
     )
-    pem, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    pem = serialization.Encoding.PEM
+    form = serialization.PrivateFormat.PKCS8
     file = tmp_path / "both.pem"
     file.write_bytes(certificate.public_bytes(pem) + key.private_bytes(pem, form, serialization.NoEncryption()))
     assert "server does not support SSL" in login_error(server, "reader", sslmode="require")
@@ -156,7 +160,8 @@ def mutated(random: Random, message: bytes) -> bytes:
 
 @pytest.fixture
 def no_leak(server: SqlServer) -> Iterator[None]:
-    descriptors, memory = server.descriptors(), server.resident_mb()
+    descriptors = server.descriptors()
+    memory = server.resident_mb()
     yield
     eventually(lambda: server.descriptors() <= descriptors + 5)
     print(f"the server had {memory} MB, and now has {server.resident_mb()} MB")
@@ -166,7 +171,8 @@ def no_leak(server: SqlServer) -> Iterator[None]:
 @pytest.mark.fuzz
 @pytest.mark.usefixtures("no_leak")
 def test_malformed_messages_do_not_log_in(server: SqlServer, seed: int) -> None:
-    random, first = Random(seed), b"n,,n=,r=abc"
+    random = Random(seed)
+    first = b"n,,n=,r=abc"
     for _ in range(ROUNDS // 10):
         start = mutated(random, b"-" + startup(user="unknown", database="txstore"))[1:]
         answer = framed(b"p", strings("SCRAM-SHA-256") + struct.pack(">I", len(first)) + first)
@@ -188,7 +194,8 @@ def test_malformed_messages_of_a_user_get_errors(server: SqlServer, seed: int) -
     binary = struct.pack(">HHHI", 1, 1, 1, 12)
     with server.connect("reader") as reader, closing(RawConnection(reader)) as raw:
         for _ in range(ROUNDS):
-            sql, oid = random.choice(SAMPLES), random.choice([1700, 1231, 1266, 3904, 869, 1184, 1186, 3802, 0])
+            sql = random.choice(SAMPLES)
+            oid = random.choice([1700, 1231, 1266, 3904, 869, 1184, 1186, 3802, 0])
             value = bytes(random.choice([0, 0, 0, 1, 255]) for _ in range(12))
             binding = random.choice([bind(), bind(b"1"), framed(b"B", b"\0\0" + binary + value + b"\0\0")])
             steps = [

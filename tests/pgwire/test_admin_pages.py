@@ -73,7 +73,8 @@ def run(client: Client, sql: str, nonce: object = None) -> Any:
 
 
 def test_the_console_has_only_the_rights_of_its_user(cluster: Cluster) -> None:
-    write, writer = "DELETE FROM owners WHERE id = 500", staff("read", "write")
+    write = "DELETE FROM owners WHERE id = 500"
+    writer = staff("read", "write")
     assert run(staff(), "SELECT 1").status_code == 403
     assert run(staff("read", "write", enforce_csrf_checks=True), write).status_code == 403
     assert write in writer.get("/admin/console/", {"sql": write}).text
@@ -95,7 +96,9 @@ def test_system_tables_are_closed_even_to_a_superuser(cluster: Cluster, admin_cl
 
 
 def test_a_form_that_is_sent_twice_writes_once(cluster: Cluster) -> None:
-    writer, nonce, sql = staff("read", "write"), uuid4(), "UPDATE owners SET city = city || '!' WHERE id = 7"
+    writer = staff("read", "write")
+    nonce = uuid4()
+    sql = "UPDATE owners SET city = city || '!' WHERE id = 7"
     first = run(writer, sql, nonce)
     assert "UPDATE changed 1 row" in text_of(first)
     assert "nothing ran again" in text_of(run(writer, sql, nonce))
@@ -108,7 +111,8 @@ def test_a_form_that_is_sent_twice_writes_once(cluster: Cluster) -> None:
 
 
 def test_an_error_has_its_place_and_undoes_the_whole_text(cluster: Cluster) -> None:
-    writer, write = staff("read", "write"), "INSERT INTO pets VALUES (1, 1);\r\n"
+    writer = staff("read", "write")
+    write = "INSERT INTO pets VALUES (1, 1);\r\n"
     page = run(writer, f"{write}SELECT 'ä',\r\n  nothing FROM pets")
     assert "Line 3, column 3" in text_of(page)
     assert "<mark>nothing</mark>" in page.text
@@ -140,10 +144,12 @@ def test_a_statement_that_exceeds_the_time_is_ended(monkeypatch: pytest.MonkeyPa
 
 
 def test_tables_are_found_by_a_column_and_only_readers_see_their_contents() -> None:
-    reader, search = staff("read"), "/admin/tables/live/?q=CITY&by=rows"
+    reader = staff("read")
+    search = "/admin/tables/live/?q=CITY&by=rows"
     eventually(lambda: re.search(r"Writes owners city 500 \S+ KB 3 2 0 0 Tables 1 to 1 ", text_of(reader.get(search))))
     assert "No table matches" in text_of(staff().get(search))
-    page, rows = "/admin/tables/table/live/?name=owners", "/admin/tables/table/rows/?name=owners"
+    page = "/admin/tables/table/live/?name=owners"
+    rows = "/admin/tables/table/rows/?name=owners"
     KeyUsage.objects.create(span_s=MINUTE, at=timezone.now(), table="owners", key="secret", calls=2)
     eventually(lambda: re.search("500 rows.*secret.*email text.*owners_email_key", text_of(reader.get(page))))
     assert not re.search("email|secret", text_of(staff().get(page)))
@@ -173,7 +179,8 @@ def test_a_recorded_plan_agrees_with_explain_and_has_no_values(cluster: Cluster)
 
 
 def test_an_operator_cancels_a_statement_and_ends_a_connection(server: SqlServer, url: str, cluster: Cluster) -> None:
-    operator, live = staff("read", "operate"), f"/admin/connections/live/?server={url}"
+    operator = staff("read", "operate")
+    live = f"/admin/connections/live/?server={url}"
     write = "UPDATE owners SET city = 'secret' WHERE id = 2"
     with ThreadPoolExecutor() as threads, server.connect() as waiter, server.connect(application_name="shop") as holder:
         holder.execute(f"BEGIN; {write}")
@@ -225,7 +232,8 @@ def test_the_reserved_login_needs_its_password_and_runs_no_sql(server: SqlServer
 def test_the_pages_show_the_database_that_is_chosen(cluster: Cluster) -> None:
     cluster.execute("CREATE DATABASE other")
     cluster.in_database("other").execute("CREATE TABLE owners (elsewhere INT UNIQUE)")
-    client, query = staff("read"), {"dbname": "other", "name": "owners"}
+    client = staff("read")
+    query = {"dbname": "other", "name": "owners"}
     listed = text_of(client.get("/admin/tables/live/", query))
     assert ("owners" in listed, "pets" in listed) == (True, False)
     for page in ("live", "rows"):

@@ -178,7 +178,9 @@ def test_a_copy_is_one_statement_for_triggers(connection):
 def test_a_parameter_keeps_its_type_when_another_session_renames_that(server, connection):
     connection.execute("CREATE TYPE mood AS ENUM ('low', 'high')")
     oids = connection.execute("SELECT oid, typarray FROM pg_type WHERE typname = 'mood'").fetchone()
-    sql, values, raw = b"SELECT $1 < ALL ($2)", [b"low", b"{high}"], connection.pgconn
+    sql = b"SELECT $1 < ALL ($2)"
+    values = [b"low", b"{high}"]
+    raw = connection.pgconn
     raw.prepare(b"compare", sql, oids)
     assert raw.exec_prepared(b"compare", values).get_value(0, 0) == b"t"
     with server.connect() as other:

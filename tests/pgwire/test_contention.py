@@ -21,10 +21,13 @@ from tests.support.cluster import ROOT
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import TIMEOUT_S, eventually, from_all_nodes
 
-CLIENTS, ROUNDS = 6, 3
-TAKE, READ = "UPDATE product SET sold = sold + 1 WHERE id = {}", "SELECT sold FROM product WHERE id = {}"
+CLIENTS = 6
+ROUNDS = 3
+TAKE = "UPDATE product SET sold = sold + 1 WHERE id = {}"
+READ = "SELECT sold FROM product WHERE id = {}"
 ADD_LINE = "INSERT INTO line (product) VALUES ({})"
-SOLD, LEVEL = "SELECT sum(sold) FROM product", "SHOW transaction_isolation"
+SOLD = "SELECT sum(sold) FROM product"
+LEVEL = "SHOW transaction_isolation"
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -80,7 +83,9 @@ def test_rows_and_advisory_locks_deadlock_only_out_of_order(server, connection, 
     ]
 
     def client(number: int) -> tuple[int, int]:
-        rng, sold, deadlocks = Random(seed + number), 0, 0
+        rng = Random(seed + number)
+        sold = 0
+        deadlocks = 0
         with server.connect() as own:
             for _ in range(10):
                 chosen = rng.sample(range(len(steps)), 3)

@@ -12,7 +12,8 @@ ROWS = [["1", "\nb"], ["\r\n", 'a"\n"'], ["2", None], ["\\", "\t,\n"]]
 def test_data_may_be_cut_anywhere(kind: type[CsvFormat | TextFormat], name: str) -> None:
     whole = b"".join(map(kind(CopyOptions(UTF8, name)).write, ROWS))
     for cut in range(len(whole)):
-        reader, data = kind(CopyOptions(UTF8, name)), bytearray(whole[:cut])
+        reader = kind(CopyOptions(UTF8, name))
+        data = bytearray(whole[:cut])
         rows = reader.read(data, is_last=False)
         data += whole[cut:]
         assert rows + reader.read(data, is_last=True) == ROWS, whole[:cut]

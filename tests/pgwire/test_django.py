@@ -90,7 +90,8 @@ def newer_python() -> Path:
 @pytest.mark.long
 @pytest.mark.parametrize("version", ["6.0", "6.1"])
 def test_django_6_works_without_the_library_and_with_it(server, connection, newer_python, tmp_path, version) -> None:
-    python, database = tmp_path / "venv" / "bin" / "python", f"django {version}"
+    python = tmp_path / "venv" / "bin" / "python"
+    database = f"django {version}"
     install = [newer_python, "-m", "pip", "--python", python, "install", "-q", "--no-compile", f"django~={version}.0"]
     subprocess.run([newer_python, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
     subprocess.run([*install, "psycopg[binary]", "pytest-django"], check=True)

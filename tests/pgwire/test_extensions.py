@@ -101,7 +101,8 @@ def test_nobody_takes_the_name_of_an_uncommitted_extensions_type(server, connect
 
 
 def test_the_types_of_extensions_have_lasting_ids_and_the_binary_format(connection, database):
-    data, answers = {'a"\\': "ä, =>", "NULL": None}, []
+    data = {'a"\\': "ä, =>", "NULL": None}
+    answers = []
     with psycopg.connect(database, autocommit=True) as theirs:
         for each in (connection, theirs):
             each.execute("CREATE EXTENSION hstore; CREATE EXTENSION citext; CREATE EXTENSION ltree")

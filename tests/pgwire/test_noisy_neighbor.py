@@ -56,7 +56,8 @@ def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: p
         return sum(time.clock_gettime((~pid << 3) | 2) for pid in server.pids())
 
     with server.connect("writer") as writer, closing(RawConnection(writer)) as raw, ThreadPoolExecutor(1) as thread:
-        flooding, longest = thread.submit(raw.send, FLOODS[name]), 0.0
+        flooding = thread.submit(raw.send, FLOODS[name])
+        longest = 0.0
         while not flooding.done():
             before = cpu_s()
             connection.execute("SHOW application_name")
@@ -68,7 +69,8 @@ def test_no_flood_takes_the_event_loop_for_long(server: SqlServer, connection: p
 
 @pytest.mark.long
 def test_an_idle_connection_does_not_keep_its_last_message(server: SqlServer) -> None:
-    before, stray = server.resident_mb(), bytes(15 << 20)
+    before = server.resident_mb()
+    stray = bytes(15 << 20)
     with ExitStack() as stack:
         for _ in range(20):
             raw = stack.enter_context(closing(RawConnection(stack.enter_context(server.connect("reader")))))

@@ -116,7 +116,8 @@ def test_listeners_of_another_server_miss_nothing_when_another_node_is_killed(tm
         server.connect_avoiding(1) as sender,
     ):
         listener.execute("LISTEN numbers")
-        numbers, sent = itertools.count(), list[int]()
+        numbers = itertools.count()
+        sent = list[int]()
 
         def send() -> bool:
             with suppress(psycopg.Error):

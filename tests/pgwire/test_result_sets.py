@@ -17,7 +17,8 @@ def test_a_cursor_reports_its_size_after_each_page_that_it_loads() -> None:
     async def next_page(cursor: bytes) -> Result:
         return Result(rows=[["a"]], next=cursor[1:])
 
-    rows, sizes = ResultSet("SELECT", Result(next=b"123"), next_page=next_page), []
+    rows = ResultSet("SELECT", Result(next=b"123"), next_page=next_page)
+    sizes = []
     rows.on_page = lambda: sizes.append(rows.size)
     asyncio.run(rows.load())
     assert sizes == [count * size_of([["a"]]) for count in (1, 2, 3)]

@@ -68,7 +68,8 @@ def test_a_revocation_holds_at_once_for_the_present_the_past_and_feeds(
     connection.execute("CREATE ROLE auditors ROLE cleo")
     connection.execute("CREATE TABLE ledger (id int PRIMARY KEY)")
     with server.cluster.client(2) as client:
-        ts, cleo = client.execute_many([("INSERT INTO ledger VALUES (1)", [])]).commit_ts, client.on_behalf_of(user)
+        ts = client.execute_many([("INSERT INTO ledger VALUES (1)", [])]).commit_ts
+        cleo = client.on_behalf_of(user)
 
         def reads() -> set[str | None]:
             options = ({}, {"as_of": str(ts)}, {"max_staleness_ms": 60_000})
@@ -128,7 +129,8 @@ def test_the_guide_runs_and_its_dump_restores_owners_and_privileges(server: SqlS
 
     listings = "\n\\du\n\\drg\n\\dn+ oven\n\\dt oven.*\n\\dp oven.*\n\\ddp oven\n"
     run("psql", stdin="".join(code for code, _ in examples(ROOT / "docs/how-to/privileges.md", "sql")))
-    before, script = run("psql", stdin=listings), run("pg_dump", "--schema=oven")
+    before = run("psql", stdin=listings)
+    script = run("pg_dump", "--schema=oven")
     run("psql", stdin=f"SET client_min_messages = error; DROP SCHEMA oven CASCADE;\n{script}")
     assert "analysts=r/bakery" in before
     assert run("psql", stdin=listings) == before
@@ -202,7 +204,8 @@ def test_connect_is_checked_at_the_log_in_and_afterwards(
 
 @pytest.mark.long
 def test_a_restore_brings_back_the_roles_with_their_privileges(tmp_path: Path) -> None:
-    archive, topology = Archive(str(tmp_path / "archive")), {"nodes": 1, "shards": 1, "replicas": 1}
+    archive = Archive(str(tmp_path / "archive"))
+    topology = {"nodes": 1, "shards": 1, "replicas": 1}
     with serve_sql(tmp_path / "old", **topology) as old, old.connect() as admin, old.cluster.client() as client:
         add_user(admin, "gus")
         admin.execute("CREATE TABLE shown (a serial); CREATE TABLE hidden (); ALTER TABLE shown OWNER TO gus")

@@ -40,7 +40,8 @@ def test_a_view_is_refused_a_setting_of_the_embedded_postgresql(connection: psyc
 
 
 def test_the_current_schema_follows_the_search_path(connection: psycopg.Connection[Any]) -> None:
-    system, both = "pg_catalog", ["pg_catalog", "public"]
+    system = "pg_catalog"
+    both = ["pg_catalog", "public"]
     paths = [
         (system, system, [system]),
         ("''", None, [system]),

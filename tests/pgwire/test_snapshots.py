@@ -79,9 +79,12 @@ def test_an_object_id_lasts_as_long_as_its_snapshot_or_is_refused(connection: Co
 
 @pytest.mark.usefixtures("reader")
 def test_pages_and_exports_keep_the_schema_of_their_snapshot(server: SqlServer, connection: Connection) -> None:
-    sql, before, after = "SELECT n FROM snap.t ORDER BY id", io.BytesIO(), io.BytesIO()
+    sql = "SELECT n FROM snap.t ORDER BY id"
+    before = io.BytesIO()
+    after = io.BytesIO()
     with server.cluster.client() as client:
-        rows, ts = client.stream(sql, page_rows=4), client.unload("snap.t", before, "csv").ts
+        rows = client.stream(sql, page_rows=4)
+        ts = client.unload("snap.t", before, "csv").ts
         assert next(rows) == [1]
         connection.execute(SWAP)
         assert list(rows) == [[n] for n in range(2, 11)]

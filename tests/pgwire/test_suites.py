@@ -50,7 +50,8 @@ def test_each_statement_of_a_regression_file_gets_its_verdict(store, database, t
 
 @pytest.mark.parametrize(("started", "is_allowed"), [(1, True), (3, False)])
 def test_a_read_may_miss_only_a_write_that_had_not_ended(database, started, is_allowed):
-    spec, postgres = isolation.parse(SPEC), Database(database)
+    spec = isolation.parse(SPEC)
+    postgres = Database(database)
     with closing(postgres.reset()) as session:
         session.query(*spec.setup)
         look, add = ([(sql, session.query(sql))] for name in ("look", "add") for sql in spec.steps[name].statements)

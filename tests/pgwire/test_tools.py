@@ -134,13 +134,15 @@ def test_a_database_moves_in_and_out_with_pg_dump(server: SqlServer, postgres: s
         text = run("pg_dump", "--no-owner", "--no-acl", "--schema=shop", *source, env=env)
         return [line for line in text.splitlines() if not line.startswith(("--", "\\restrict", "\\unrestrict"))]
 
-    archive, store = str(tmp_path / "shop.dump"), server.environment()
+    archive = str(tmp_path / "shop.dump")
+    store = server.environment()
     with psycopg.connect(postgres, autocommit=True) as admin:
         for name in ("before_moving", "after_moving"):
             admin.execute(f"DROP DATABASE IF EXISTS {name}")
             admin.execute(f"CREATE DATABASE {name}")
     run("psql", "-c", "DROP SCHEMA IF EXISTS shop CASCADE", env=store)
-    before, after = f"{postgres} dbname=before_moving", f"{postgres} dbname=after_moving"
+    before = f"{postgres} dbname=before_moving"
+    after = f"{postgres} dbname=after_moving"
     run("psql", "-v", "ON_ERROR_STOP=1", before, stdin=SHOP)
     run("pg_dump", "--format=custom", "--file", archive, before)
     run("pg_restore", "--no-owner", "--no-acl", option, "--dbname=txstore", archive, env=store)

@@ -48,7 +48,8 @@ def test_a_django_migration_happens_completely_or_not_at_all(server: SqlServer, 
 
     run(f"CREATE TABLE {app}_person (id int PRIMARY KEY, town text NOT NULL)")
     run(f"INSERT INTO {app}_person VALUES (1, 'Bern'), (2, 'Oslo'), (3, 'Bern')")
-    before, applied = state(), f"SELECT name FROM django_migrations WHERE app = '{app}'"
+    before = state()
+    applied = f"SELECT name FROM django_migrations WHERE app = '{app}'"
     with start_migration(server, app) as migration:
         txn = migration.stdout.readline().strip()
         assert txn, migration.stderr.read()
@@ -138,7 +139,8 @@ def test_a_truncate_replaces_only_large_tables(connection: Connection, count: in
     connection.execute("CREATE TABLE up (id int UNIQUE); CREATE TABLE down (id int REFERENCES up (id))")
     connection.execute(f"INSERT INTO up SELECT generate_series(1, {count})")
     version = "SELECT version FROM txstore_tables WHERE name = 'up'"
-    before, counts = rows(connection, version), "SELECT count(*), (SELECT count(*) FROM down) FROM up"
+    before = rows(connection, version)
+    counts = "SELECT count(*), (SELECT count(*) FROM down) FROM up"
     connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED; INSERT INTO down VALUES (1)")
     connection.execute("SAVEPOINT s; TRUNCATE up, down")
     assert rows(connection, counts) == [(0, 0)]

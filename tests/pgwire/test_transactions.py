@@ -83,7 +83,8 @@ def test_the_loser_of_a_deadlock_gets_40p01(server: SqlServer, connection: Conne
 def test_transfers_survive_the_kill_of_a_node(server: SqlServer, connection: Connection, table: str) -> None:
     """Each answer must be true: a transfer is in the ledger exactly if its client learns that it committed."""
     connection.execute(f"CREATE TABLE {table}_ledger (id uuid PRIMARY KEY)")
-    committed, is_done = set[uuid.UUID](), []
+    committed = set[uuid.UUID]()
+    is_done = []
     fences: dict[uuid.UUID, str] = {}  # the query that tells the outcome, from the error
 
     def transfer(session: Connection, random: Random) -> None:
@@ -356,7 +357,8 @@ def test_a_terminated_session_has_committed_only_if_it_says_so(server, connectio
 
 def test_a_session_that_is_terminated_during_its_commit_answers_the_sync(server, connection, table: str) -> None:
     """Drivers raise an error unless ReadyForQuery follows the tag, so they would report a commit as failed."""
-    rng, acked = Random(0), list[int]()
+    rng = Random(0)
+    acked = list[int]()
     with ThreadPoolExecutor(1) as pool:
         for id in range(100, 130):
             with closing(server.connect()) as victim:

@@ -90,7 +90,9 @@ def test_nested_types_cannot_make_a_small_value_huge(connection: psycopg.Connect
 @pytest.mark.long
 @pytest.mark.parametrize(("depth", "copies"), [(4, 1), (2, 50)])
 def test_nested_arrays_cannot_make_a_value_huge(connection: psycopg.Connection[Any], depth: int, copies: int) -> None:
-    name, oid, value = "text", 25, b"\\" * 100_000
+    name = "text"
+    oid = 25
+    value = b"\\" * 100_000
     for level in range(depth):
         connection.execute(f"CREATE DOMAIN list{depth}{level} AS {name}[]")
         count = copies if level == 0 else 1

@@ -156,7 +156,8 @@ def test_the_client_and_a_feed_carry_the_largest_row(db: Connection, client: Clu
 
 @pytest.mark.alone
 def test_a_table_of_several_such_rows_works(db: Connection, client: Cluster, tmp_path: Path) -> None:
-    value, count = create(db, "bytes"), 3
+    value = create(db, "bytes")
+    count = 3
     db.execute("CREATE TABLE children (id int PRIMARY KEY, parent int REFERENCES wide)")
     db.execute("INSERT INTO wide SELECT n, n FROM generate_series(0, %s::int) AS n", [count - 1])
     db.execute("UPDATE wide SET body = %s WHERE n < 9", [value])

@@ -18,7 +18,8 @@ from tests.support.lint import ROOT
 from txstore.server.config.data_dir import DataDir, DataDirError
 from txstore.version import VERSION
 
-A, B = ("a", int), ("b", int, 0)
+A = ("a", int)
+B = ("b", int, 0)
 
 
 def message(*fields: Any, tag: int = 1) -> Any:

@@ -49,7 +49,8 @@ def test_the_seconds_are_bounded() -> None:
 
 
 def test_seconds_of_several_nodes_are_added_up_to_the_last_that_all_completed() -> None:
-    one, two = [[10, 1, 0, 0], [11, 2, 0, 1], [12, 9, 9, 9]], [[11, 5, 1, 0]]
+    one = [[10, 1, 0, 0], [11, 2, 0, 1], [12, 9, 9, 9]]
+    two = [[11, 5, 1, 0]]
     assert merged_series([one, two]) == [[10, 1, 0, 0], [11, 7, 1, 1]]
 
 
@@ -71,7 +72,8 @@ def test_changes_are_kept_with_their_time_and_bounded() -> None:
 
 
 def test_times_are_converted_with_the_current_wall_clock() -> None:
-    counts, changes = RequestCounters(), EventLog(2, 7, lambda: 9_500)
+    counts = RequestCounters()
+    changes = EventLog(2, 7, lambda: 9_500)
     for monotonic_ms in (10_000, 11_000, 12_000):
         counts.roll(monotonic_ms)
     assert counts.series(3_600_200) == [[3_610, 0, 0, 0], [3_611, 0, 0, 0]]

@@ -38,7 +38,8 @@ class FakeConnection:
     """A client's connection."""
 
     def __init__(self, is_open: bool, role: str = CLIENT) -> None:
-        self.is_open, self.role = is_open, role
+        self.is_open = is_open
+        self.role = role
         self.sent: list[bytes] = []
 
     def send(self, payload: bytes) -> None:
@@ -112,16 +113,19 @@ def answer(clients: ClientHandler, conn: Any) -> Any:
 def test_a_node_of_a_small_cluster_advises_the_leader_of_the_oracle_unless_it_is_that_leader_and_busy(
     nodes: int, leader: int, is_busy: bool, hint: int
 ) -> None:
-    gateway, load = AnsweringGateway(leader), LoopLoad()
+    gateway = AnsweringGateway(leader)
+    load = LoopLoad()
     load.is_high = lambda: is_busy  # type: ignore[method-assign]
     clients = ClientHandler(lambda: SECRET, lambda: gateway, None, load, lambda: node_list(0, nodes))  # type: ignore[arg-type, return-value]
     assert answer(clients, FakeConnection(is_open=True)).gateway == hint
 
 
 def test_each_connection_gets_each_list_of_nodes_once() -> None:
-    gateway, lists = AnsweringGateway(1), [node_list(0, 3)]
+    gateway = AnsweringGateway(1)
+    lists = [node_list(0, 3)]
     clients = ClientHandler(lambda: SECRET, lambda: gateway, None, nodes=lambda: lists[-1])  # type: ignore[arg-type, return-value]
-    first, second = FakeConnection(is_open=True), FakeConnection(is_open=True)
+    first = FakeConnection(is_open=True)
+    second = FakeConnection(is_open=True)
     assert [answer(clients, conn).nodes for conn in (first, first, second)] == [lists[0], None, lists[0]]
     lists.append(node_list(9, 4))
     assert [answer(clients, first).nodes for _ in range(2)] == [lists[1], None]
@@ -139,7 +143,9 @@ def failure(conn: FakeConnection) -> ErrorInfo:
 def test_a_parameter_that_is_no_value_is_refused_before_it_is_encoded(params: Any) -> None:
     statements = [Statement("SELECT 1"), Statement("SELECT $1", params)]
     for message in (ExecuteRequest(7, Request(statements, key="a key")), TxnRequest(7, "t1", 0, statements=statements)):
-        conn, gateway, fan_out = FakeConnection(is_open=True), SimpleNamespace(), None
+        conn = FakeConnection(is_open=True)
+        gateway = SimpleNamespace()
+        fan_out = None
         clients = ClientHandler(lambda: SECRET, lambda: gateway, fan_out, LoopLoad())  # noqa: B023
         clients.receive(conn, message)  # type: ignore[arg-type]
         error = failure(conn)
@@ -150,7 +156,8 @@ def test_an_exception_in_a_status_request_is_reported_to_the_client() -> None:
     def status(wide: bool, callback: Any) -> None:
         raise KeyError("n4")
 
-    conn, fan_out = FakeConnection(is_open=True), SimpleNamespace(status=status)
+    conn = FakeConnection(is_open=True)
+    fan_out = SimpleNamespace(status=status)
     clients = ClientHandler(lambda: SECRET, lambda: None, fan_out, LoopLoad())  # type: ignore[arg-type]
     clients.receive(conn, StatusRequest(7))  # type: ignore[arg-type]
     assert failure(conn).code == "internal"

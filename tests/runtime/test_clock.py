@@ -8,14 +8,16 @@ import pytest
 
 from nodes.replicas.clock import SlewingClock
 
-NOON_MS, HOUR_MS = 1_700_000_000_000, 3_600_000
+NOON_MS = 1_700_000_000_000
+HOUR_MS = 3_600_000
 
 
 class FakeEnvironment:
     """The clocks of an `Environment`."""
 
     def __init__(self) -> None:
-        self.monotonic, self.ahead = 5_000, NOON_MS
+        self.monotonic = 5_000
+        self.ahead = NOON_MS
 
     def monotonic_ms(self) -> int:
         return self.monotonic

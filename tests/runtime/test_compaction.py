@@ -12,7 +12,8 @@ from nodes.core.raft.messages import Compacted, HardState, LogSuffix
 from nodes.messages import LogReset, SegmentBoundaries, SegmentBoundary, decode_record, encode_record
 from nodes.replicas.compaction import CHECK_TICKS, GRACE_CHECKS, SMALL_LOG_ENTRIES, Compaction, read_records
 
-BUSY, IDLE = 1, 2
+BUSY = 1
+IDLE = 2
 
 
 class Driver:

@@ -61,10 +61,13 @@ def test_a_file_and_the_environment_give_the_same_config(file: Path, environment
 
 
 def test_the_election_timeout_can_only_be_raised(file: Path) -> None:
-    text, default = file.read_text(), Timing().election_min * TICK_MS
+    text = file.read_text()
+    default = Timing().election_min * TICK_MS
     assert load(file).constants.election_timeout_ms == default
     file.write_text(f"{text}[constants]\nelection_timeout_ms = 5000")
     assert load(file).constants.election_timeout_ms == 5_000
+    file.write_text(f"{text}[constants]\nspill_rows = 7")  # as 0.4.0 has named it
+    assert load(file).constants.gather_rows == 7
     file.write_text(f"{text}[constants]\nelection_timeout_ms = {default - 1}")
     with pytest.raises(ConfigError, match=f"election_timeout_ms must be at least {default}"):
         load(file)

@@ -18,7 +18,8 @@ NUMBER = 7
 
 
 class Group:
-    group, now = "s1", 5
+    group = "s1"
+    now = 5
     driver = SimpleNamespace(log=logging.getLogger(__name__))
 
     def __init__(self, voters: int) -> None:

@@ -137,7 +137,8 @@ def up(status: dict[str, Any]) -> list[int]:
 @pytest.mark.parametrize(("ending", "groups"), [("deleted", 0), ("late", 1), ("node lost", 1)])
 def test_a_status_waits_a_moment_for_a_group_in_transition(host: FakeHost, ending: str, groups: int) -> None:
     sent: list[Any] = []
-    host.groups, host.connected = {"s1": Members((1, 2))}, {1, 2}
+    host.groups = {"s1": Members((1, 2))}
+    host.connected = {1, 2}
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
     assert sent == []
@@ -227,7 +228,8 @@ def test_a_silent_node_is_reported_with_its_last_contact_after_the_wait(host: Fa
 def test_a_clock_jump_changes_no_age(host: FakeHost, hours: int) -> None:
     host.fan_out.record_contact(3)
     host.connected.discard(3)
-    host.now_ms, host.clock_set_ms = 64_000, hours * 3_600_000
+    host.now_ms = 64_000
+    host.clock_set_ms = hours * 3_600_000
     sent: list[dict[str, Any]] = []
     host.fan_out.status(True, sent.append)
     host.answer_status(2)
@@ -317,7 +319,8 @@ def test_the_steps_of_a_notable_attempt_are_fetched_and_kept_with_it(host: FakeH
         (2, NodeTraceRequest, txn),
         (3, NodeTraceRequest, txn),
     ]
-    local, remote = TraceStep(9, 1, "", "begun"), TraceStep(7, 3, "s1", "arrived")
+    local = TraceStep(9, 1, "", "begun")
+    remote = TraceStep(7, 3, "s1", "arrived")
     host.fan_out.receive(2, NodeTraceResponse(requests[0][1].request_id, TXN, [local], 22))
     host.fan_out.receive(3, NodeTraceResponse(requests[1][1].request_id, None, [remote], 22))
     assert (records[0].remote_steps, records[1].remote_steps) == ([remote], [])

@@ -41,7 +41,8 @@ BOTH = ("s1", "s2")
 class FakeHost:
     """A fake node for a gateway."""
 
-    node, now = 1, 0
+    node = 1
+    now = 0
 
     def __init__(self) -> None:
         self.env = self

@@ -44,7 +44,10 @@ class Tables:
 class FakeHost:
     """A fake node in a cluster of three."""
 
-    node, boot, now, shards = 1, 1, 0, ShardMap(6)
+    node = 1
+    boot = 1
+    now = 0
+    shards = ShardMap(6)
 
     def leader_of(self, group: str) -> int:
         return 0 if group == "s2" else 3

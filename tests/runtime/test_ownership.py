@@ -33,8 +33,10 @@ from txstore.protocol.messages import (
 )
 from txstore.protocol.requests import OpenTxnInfo, Request, Statement
 
-ALICE, MALLORY = 7, 8
-CLUSTER, SECRET = b"cluster 1", b"the secret of this test"
+ALICE = 7
+MALLORY = 8
+CLUSTER = b"cluster 1"
+SECRET = b"the secret of this test"
 NOW = at_ms(100_000_000)
 TXN = ids.new_txn_id(NOW, 2, 1, 1, "c1", CLUSTER, ALICE)
 
@@ -42,7 +44,10 @@ TXN = ids.new_txn_id(NOW, 2, 1, 1, "c1", CLUSTER, ALICE)
 class RemoteHost:
     """A node that does not hold the transaction. Any attempt to contact another node fails the test."""
 
-    node, boot, now, cluster_id = 1, 1, 0, CLUSTER
+    node = 1
+    boot = 1
+    now = 0
+    cluster_id = CLUSTER
 
     def __getattr__(self, name: str) -> Any:
         raise AssertionError(f"{name} was asked for")
@@ -90,7 +95,8 @@ def test_keys_are_separate_for_each_user_and_keep_their_text() -> None:
 class FakeNode:
     """A client's connection to a node that fails every request with an error that carries its priority."""
 
-    is_open, role = True, CLIENT
+    is_open = True
+    role = CLIENT
 
     def __init__(self) -> None:
         self.priorities: list[bytes] = []
@@ -161,7 +167,8 @@ def test_a_forged_foreign_or_expired_priority_is_refused_with_a_reason(priority:
 
 def test_the_priority_in_a_stored_error_is_not_signed_twice() -> None:
     """An interactive transaction returns the same error object to every later request."""
-    node, stored = FakeNode(), Conflict("lost", detail={"age": ids.priority_of(TXN).hex()})
+    node = FakeNode()
+    stored = Conflict("lost", detail={"age": ids.priority_of(TXN).hex()})
     responses: list[StoreError] = []
     for number in (1, 2):
         node.clients._responder(node, number, lambda number, end: end)(stored)  # type: ignore[arg-type]

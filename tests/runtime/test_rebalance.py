@@ -50,7 +50,8 @@ def test_a_transferred_group_stays_until_the_preferred_leader_has_been_away() ->
 
 
 def test_each_wait_is_twice_as_long_up_to_a_bound() -> None:
-    rebalance, waits = LeaderRebalancer(AFTER), []
+    rebalance = LeaderRebalancer(AFTER)
+    waits = []
     for _ in range(9):
         rebalance.begin(was_transferred=False)
         waits.append(ticks_until_transfer(rebalance) // AFTER)

@@ -47,7 +47,8 @@ def test_a_hint_may_name_an_unknown_member_and_expires_in_favour_of_the_newest_a
 
 
 def test_refusals_cycle_through_all_members() -> None:
-    guesses, tried = router(), []
+    guesses = router()
+    tried = []
     for _ in range(4):
         tried.append(guesses.leader_of("s1"))
         guesses.on_leader_hint("s1", tried[-1], 0)
@@ -62,7 +63,8 @@ def test_a_late_refusal_from_an_earlier_guess_is_ignored() -> None:
 
 
 def test_a_local_replica_overrides_hints() -> None:
-    guesses, led_by = router(), [3]
+    guesses = router()
+    led_by = [3]
     guesses.add_local("s1", lambda: led_by[0])
     guesses.on_leader_hint("s1", 3, 1)
     assert guesses.leader_of("s1") == 3

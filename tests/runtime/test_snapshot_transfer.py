@@ -22,7 +22,9 @@ LAGGING = 2
 class Group:
     """A fake group on a leader that has not yet applied its own first entry."""
 
-    group, now, served_epoch = "s1", 0, 0
+    group = "s1"
+    now = 0
+    served_epoch = 0
     expects_local_store = False
     flush: Callable[[], None]
     stopped: str
@@ -78,7 +80,8 @@ def test_a_replica_that_lost_its_store_gets_one_that_connects_to_its_log() -> No
 
 def test_a_replica_that_lost_its_store_asks_the_leader_and_refuses_one_that_is_too_old() -> None:
     group = Group()
-    group.leader, group.delivered_slot = 1, 0
+    group.leader = 1
+    group.delivered_slot = 0
     group.log = SimpleNamespace(is_leader=False, first_slot=9, lagging_peers=list, needs_snapshot=True)
 
     def incoming(group: str) -> None:

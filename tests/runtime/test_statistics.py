@@ -58,7 +58,8 @@ def test_periods_follow_the_cursor_unless_it_comes_from_another_cluster() -> Non
 
 
 def test_a_record_prepares_its_text_once_for_all_searches_until_it_changes() -> None:
-    record, pattern = AttemptRecord(b"", 1, [], 0), re.compile("delete")
+    record = AttemptRecord(b"", 1, [], 0)
+    pattern = re.compile("delete")
     record.add_statements([Statement("SELECT 1")])
     assert not record.mentions(pattern)
     record.add_statements([Statement("DELETE " + "İ" * 2_000)] * 3)

@@ -52,7 +52,8 @@ def test_times_are_converted_to_the_clock_of_the_node_that_was_asked():
 
 
 def test_aborts_are_added_up_by_cause():
-    first, second = report(aborts={"wounded": 2, "busy": 1}), report(aborts={"wounded": 3})
+    first = report(aborts={"wounded": 2, "busy": 1})
+    second = report(aborts={"wounded": 3})
     assert status.merged({1: first, 2: second}, ADDRESSES, {1: 5, 2: 6}, {})["aborts"] == {"busy": 1, "wounded": 5}
 
 

@@ -30,7 +30,8 @@ class FakeLoop:
     def fire(self, late: float = 0.0) -> float:
         """Fires the timer, `late` seconds late, and returns the time."""
         assert self.timer is not None, "the node stopped ticking"
-        (when, callback), self.timer = self.timer, None
+        (when, callback) = self.timer
+        self.timer = None
         self.now = max(self.now, when + late)
         callback()
         return self.now
@@ -62,7 +63,8 @@ class Node:
 
 @pytest.mark.parametrize("start", [1000.0, 1000.013, 1000.0499, 1000.05, 1000.099, 7.0])
 def test_nodes_on_one_machine_tick_and_beat_in_step(start: float) -> None:
-    node, other = Node(start), Node(2000.0)
+    node = Node(start)
+    other = Node(2000.0)
     for each in (node, other):
         each.wakes(6)
         assert all(at == round(at) and phase == at % 2 for at, phase in each.ticks), each.ticks

@@ -175,7 +175,8 @@ def test_an_unknown_outcome_is_reported_as_undecided(node: Node) -> None:
 
 
 def test_steps_of_the_gateway_and_of_this_nodes_groups_are_found_by_id(node: Node) -> None:
-    txn, other = txn_of(1), txn_of(2)
+    txn = txn_of(1)
+    other = txn_of(2)
     node.attempt(1, state=ACTIVE)
     node.trace.record_gateway_event(trace_events.SENT, txn, "s1", 3)
     node.trace.add_event(trace_events.ARRIVED, other, "s1", 1)

@@ -16,7 +16,9 @@ from txstore.protocol.credentials import CLIENT
 from txstore.protocol.messages import AnnotateRequest, AnnotateResponse, ErrorResponse
 from txstore.protocol.requests import MAX_ANNOTATIONS, TraceAnnotation, TraceStep
 
-CLUSTER, ALICE, MALLORY = b"abc", 7, 8
+CLUSTER = b"abc"
+ALICE = 7
+MALLORY = 8
 TXN = ids.new_txn_id(5 << 16, 2, 1, 1, "c1", CLUSTER, ALICE)
 ID = ids.to_text(TXN)
 FOREIGN = ids.to_text(ids.new_txn_id(5 << 16, 2, 1, 1, "c1", b"xyz", ALICE))
@@ -27,7 +29,8 @@ COMMITTED = TraceAnnotation(ID, 1_700_000_000_000_900, "committed", "billing")
 class Node:
     """A node together with one client connection."""
 
-    is_open, role = True, CLIENT
+    is_open = True
+    role = CLIENT
 
     def __init__(self) -> None:
         self.trace = TraceRecorder(2, lambda: 1)

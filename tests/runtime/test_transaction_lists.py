@@ -29,7 +29,8 @@ def response(*found: TxnSummary, since_us: int = 1) -> NodeTransactionsResponse:
 
 def all_pages(answers: dict[int, list[TxnSummary]], which: str, limit: int) -> list[list[str]]:
     """Returns the ids on all pages. Like a real node, each node answers with `limit` + 1 rows after the cursor."""
-    found, after = [], ""
+    found = []
+    after = ""
     while True:
         responses = {
             node: response(*transactions._page(one, which, limit + 1, transactions.rank_of_cursor(after)))
@@ -57,7 +58,8 @@ def test_pages_hold_everything_once_and_in_one_order(which: str, limit: int) -> 
 
 
 def test_lists_start_with_the_newest_the_slowest_or_the_longest_in_doubt() -> None:
-    early_slow, late_fast = transaction(1, begun_us=10, took_us=900, time=1), transaction(2, begun_us=20, time=2)
+    early_slow = transaction(1, begun_us=10, took_us=900, time=1)
+    late_fast = transaction(2, begun_us=20, time=2)
     for which, first in ((NEWEST, late_fast), (SLOW, early_slow), (IN_DOUBT, early_slow)):
         page = transactions.merged({1: response(late_fast, early_slow)}, [1], which, 1, "")
         assert page.transactions == [first]
@@ -66,7 +68,8 @@ def test_lists_start_with_the_newest_the_slowest_or_the_longest_in_doubt() -> No
 def test_a_transaction_in_doubt_on_several_shards_is_one_row() -> None:
     def waiting(shard: str, age_ms: int) -> TxnSummary:
         one = transaction(1, begun_us=1_000_000 - age_ms)
-        one.state, one.in_doubt = UNDECIDED, {shard: age_ms}
+        one.state = UNDECIDED
+        one.in_doubt = {shard: age_ms}
         return one
 
     page = transactions.merged(

@@ -116,7 +116,8 @@ def test_a_loss_is_reported_again_after_the_last_message_of_the_dead_peer(run_as
 
     async def scenario() -> None:
         ports = free_ports(2)
-        n1, dialled = Node(1, ports, {}), Node(2, {2: ports[2]}, {})
+        n1 = Node(1, ports, {})
+        dialled = Node(2, {2: ports[2]}, {})
         await dialled.transport.start()
         await n1.transport.start()
         incoming = await authenticate(n1, 2)

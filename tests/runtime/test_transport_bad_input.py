@@ -162,7 +162,8 @@ def test_a_half_open_connection_is_closed_in_time(run_async: RunAsync) -> None:
 
 def test_a_peer_that_accepts_and_says_nothing_is_dialled_again(run_async: RunAsync) -> None:
     async def scenario() -> None:
-        ports, dialled = free_ports(2), asyncio.Semaphore(0)
+        ports = free_ports(2)
+        dialled = asyncio.Semaphore(0)
         mute = await asyncio.start_server(lambda *_: dialled.release(), "127.0.0.1", ports[2])
         n1 = Node(1, ports, {"limits": SHORT_HANDSHAKE})
         await n1.transport.start()

@@ -24,7 +24,12 @@ TEXT = ids.to_text(TXN)
 class FakeHost:
     """A fake n1 for RPCs and forwarded requests. `sent` holds its messages to other gateways."""
 
-    node, boot, now, shards, coordinators, cluster_id = 1, 1, 0, 6, 3, CLUSTER
+    node = 1
+    boot = 1
+    now = 0
+    shards = 6
+    coordinators = 3
+    cluster_id = CLUSTER
 
     def __init__(self) -> None:
         self.connected = {1, 2, 3}
@@ -169,7 +174,8 @@ def forwarder(host: FakeHost) -> Forwarder:
 
 @pytest.mark.parametrize("op", [RUN, COMMIT])
 def test_a_request_for_a_disconnected_holder_is_refused_at_once(op: int) -> None:
-    host, responses = FakeHost(), []
+    host = FakeHost()
+    responses = []
     host.connected.remove(2)
     forwarder(host).forward(2, TxnRequest(0, TEXT, op, timeout_ms=60_000), responses.append)
     (error,) = responses
@@ -181,7 +187,8 @@ def test_a_request_for_a_disconnected_holder_is_refused_at_once(op: int) -> None
 
 @pytest.mark.parametrize(("op", "kind"), [(RUN, Unavailable), (COMMIT, OutcomeUnknown)])
 def test_a_forwarded_request_fails_soon_after_the_holder_disconnects(op: int, kind: type[StoreError]) -> None:
-    host, responses = FakeHost(), []
+    host = FakeHost()
+    responses = []
     proxy = forwarder(host)
     proxy.forward(2, TxnRequest(0, TEXT, op, timeout_ms=60_000), responses.append)
     host.connected.remove(2)
@@ -196,7 +203,8 @@ def test_a_forwarded_request_fails_soon_after_the_holder_disconnects(op: int, ki
 
 
 def test_a_forwarded_request_survives_a_quick_reconnect() -> None:
-    host, responses = FakeHost(), []
+    host = FakeHost()
+    responses = []
     proxy = forwarder(host)
     proxy.forward(2, TxnRequest(0, TEXT, RUN, timeout_ms=60_000), responses.append)
     host.connected.remove(2)
@@ -213,7 +221,8 @@ def test_a_forwarded_request_survives_a_quick_reconnect() -> None:
 
 def test_an_unanswered_request_names_the_key_as_its_user_wrote_it() -> None:
     """Fencing the stored digest instead would report "aborted" for a key that may still commit."""
-    lookup, key = LookupHarness(), "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
+    lookup = LookupHarness()
+    key = "0f1e2d3c-4b5a-4978-8697-a6b5c4d3e2f1"
     errors: list[Any] = []
     lookup.rpc.txn_status(key, True, 50, errors.append, user=7)
     lookup.host.now = 1

@@ -84,7 +84,8 @@ def main() -> int:
     arguments = parser.parse_args()
     if arguments.seed is not None:
         return _replay(arguments)
-    first, count = arguments.first, arguments.seeds
+    first = arguments.first
+    count = arguments.seeds
     seeds = growth.SEEDS[first:][:count] if arguments.growth else seeds_from(first, count, arguments.profile)
     tasks = [(seed, arguments.profile) for seed in seeds]
     began = time.monotonic()

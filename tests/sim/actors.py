@@ -21,10 +21,12 @@ Actor = Generator[Request | ChangesRequest | int, Any, None]
 
 class ActorRunner:
     def __init__(self, simulation: Simulation) -> None:
-        self.simulation, self.rng = simulation, random.Random(simulation.seed)
+        self.simulation = simulation
+        self.rng = random.Random(simulation.seed)
 
     def run_actors(self, schema: Iterable[str], actors: Iterable[Actor]) -> None:
-        simulation, cluster = self.simulation, self.simulation.cluster
+        simulation = self.simulation
+        cluster = self.simulation.cluster
         try:
             for sql in schema:
                 simulation._until_committed([("schema", [sql])])
@@ -41,7 +43,9 @@ class ActorRunner:
 
     def _step(self, actor: Actor, response: Any) -> None:
         """Resumes an actor. It gets None if its node is silent."""
-        cluster, action, pending = self.simulation.cluster, actor.send(response), [actor]
+        cluster = self.simulation.cluster
+        action = actor.send(response)
+        pending = [actor]
 
         def resume(response: Any = None) -> None:
             if pending:

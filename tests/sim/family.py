@@ -8,7 +8,8 @@ from tests.sim.scripting import SqlClient, SqlTransaction
 from tests.sim.simulation import Simulation
 from txstore.protocol.requests import Isolation
 
-ADD, SUM = "UPDATE t SET a = a + 1 WHERE id = {}".format, "SELECT sum(a) FROM t"
+ADD = "UPDATE t SET a = a + 1 WHERE id = {}".format
+SUM = "SELECT sum(a) FROM t"
 
 
 class Family(SqlClient):

@@ -100,7 +100,8 @@ class FaultInjector:
     ) -> None:
         self.cluster = cluster
         self.submit = submit
-        self.plan_stale, self.begin_reader = plan_stale, begin_reader
+        self.plan_stale = plan_stale
+        self.begin_reader = begin_reader
         self.schedule = schedule
         self.rng = schedule.rng
         self.profile = profile
@@ -109,7 +110,8 @@ class FaultInjector:
         self._plan(PROFILES[profile])
 
     def _plan(self, weights: dict[str, float]) -> None:
-        interval_scale, due = self.rng.choice((0.15, 0.5, 1.0)), 0
+        interval_scale = self.rng.choice((0.15, 0.5, 1.0))
+        due = 0
         while True:
             due += int(self.rng.uniform(0.05, 2) * interval_scale * SECOND)
             if due >= FAULT_PHASE:
@@ -139,7 +141,8 @@ class FaultInjector:
 
     def _group(self, *names: str) -> str:
         """Draws one of the groups. A shard that has split usually stands for one of its descendants."""
-        code, shards = ids.group_code(self.rng.choice(names)), self.cluster.shards()
+        code = ids.group_code(self.rng.choice(names))
+        shards = self.cluster.shards()
         while code in shards.retired and self.rng.random() < 0.8:
             code = self.rng.choice(shards.children_of(code))
         return ids.group_name(code)
@@ -203,7 +206,8 @@ class FaultInjector:
         self.cluster.network_faults.clear()
 
     def network_faults(self) -> None:
-        network_faults, rng = self.cluster.network_faults, self.rng
+        network_faults = self.cluster.network_faults
+        rng = self.rng
         network_faults.loss_rate = rng.choice((0, 0.02, 0.15))
         network_faults.duplicate_rate = rng.choice((0, 0.02, 0.15))
         network_faults.delay_rate = rng.choice((0, 0.02, 0.1))
@@ -214,10 +218,8 @@ class FaultInjector:
         )
 
     def clock(self) -> None:
-        clock, step_ms = (
-            self.cluster.nodes[self._random_node()].clock,
-            self.rng.choice((-60_000, -2_000, 500, 5_000, 600_000)),
-        )
+        clock = self.cluster.nodes[self._random_node()].clock
+        step_ms = self.rng.choice((-60_000, -2_000, 500, 5_000, 600_000))
         clock.offset_ms += step_ms
         self.cluster.log_event(f"a clock steps by {step_ms} ms")
 
@@ -271,7 +273,8 @@ class FaultInjector:
         """Cuts the leader's replica off in one or both directions. Usually the others notice at once and elect."""
         others = [node for node in self.cluster.members() if node != leader]
         code = ids.group_code(group)
-        out, back = [(leader, other, code) for other in others], [(other, leader, code) for other in others]
+        out = [(leader, other, code) for other in others]
+        back = [(other, leader, code) for other in others]
         cut = self.rng.choice((out + back, out + back, out))
         network_faults = self.cluster.network_faults
         network_faults.cut_logs.update(cut)
@@ -376,10 +379,8 @@ class FaultInjector:
         process = self.cluster.nodes[leader].process if leader else None
         if process is None:
             return
-        code, transferee = (
-            ids.group_code(group),
-            self.rng.choice([node for node in self.cluster.members() if node != leader]),
-        )
+        code = ids.group_code(group)
+        transferee = self.rng.choice([node for node in self.cluster.members() if node != leader])
         if self.rng.random() < 0.6:
             cut = {(leader, transferee, code), (transferee, leader, code)}
             self.cluster.network_faults.cut_logs.update(cut)
@@ -415,7 +416,8 @@ class FaultInjector:
         network_faults = self.cluster.network_faults
         network_faults.cut_logs.update(cut)
         network_faults.targeted_messages = ("RequestVote", "Prepare")
-        network_faults.crash_at, network_faults.down_for = {"Vote": 0.6, "Promise": 0.6}, 0.3
+        network_faults.crash_at = {"Vote": 0.6, "Promise": 0.6}
+        network_faults.down_for = 0.3
         self.cluster.crash(voter)
         self._later(0.01, 0.03, lambda: self.cluster.start(voter))
         for node in (one, other):
@@ -428,7 +430,8 @@ class FaultInjector:
     def _heal_partition(self, cut: set[tuple[int, int, int]]) -> None:
         network_faults = self.cluster.network_faults
         network_faults.cut_logs.difference_update(cut)
-        network_faults.targeted_messages, network_faults.crash_at = (), {}
+        network_faults.targeted_messages = ()
+        network_faults.crash_at = {}
 
     def crash_in_log(self) -> None:
         self.cluster.network_faults.crash_at = {self.rng.choice(CONSENSUS_MESSAGES): 0.02}
@@ -437,7 +440,9 @@ class FaultInjector:
 
     def disturb(self, number: int, group: str) -> None:
         """Hits a node that has just taken a step for the group."""
-        cluster, node, seconds = self.cluster, self.cluster.nodes[number], self.rng.uniform(0.3, 3)
+        cluster = self.cluster
+        node = self.cluster.nodes[number]
+        seconds = self.rng.uniform(0.3, 3)
         faults: list[Callable[[], None]] = [
             lambda: self._crash_and_restart(number),
             lambda: self._crash_and_restart(number),
@@ -457,8 +462,11 @@ class FaultInjector:
         """Keeps one node from hearing of a split. Its clients then read an account that others have changed."""
         if self.is_healed or self.profile == "calm":
             return
-        rng, number, network_faults = self.rng, self._random_node(), self.cluster.network_faults
-        cut, seconds = {(other, number, shard) for other in self.cluster.nodes}, rng.uniform(0.7, 5)
+        rng = self.rng
+        number = self._random_node()
+        network_faults = self.cluster.network_faults
+        cut = {(other, number, shard) for other in self.cluster.nodes}
+        seconds = rng.uniform(0.7, 5)
         network_faults.cut_logs.update(cut)
         network_faults.uninformed.add(number)
         self._later(seconds, seconds, lambda: network_faults.cut_logs.difference_update(cut))
@@ -470,7 +478,8 @@ class FaultInjector:
 
     def crowd(self, shard: int) -> None:
         """Sends requests at once, most of them to the shard."""
-        rng, accounts = self.rng, self._accounts_on(shard) or [0]
+        rng = self.rng
+        accounts = self._accounts_on(shard) or [0]
 
         def draw() -> tuple[int, Steps]:
             account = rng.choice(accounts)

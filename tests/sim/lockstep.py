@@ -111,7 +111,8 @@ class LockstepCluster(SimCluster):
 
 @contextmanager
 def lockstep(*setup: str, nodes: int = 3, shards: int = 2, **constants: int) -> Iterator[LockstepCluster]:
-    later, initial = SimProcess.later, tuple(range(1, nodes + 1))
+    later = SimProcess.later
+    initial = tuple(range(1, nodes + 1))
     with (
         patch.object(SimProcess, "later", lambda self, delay, callback: later(self, 0, callback)),
         closing(
@@ -166,7 +167,8 @@ class Client:
 
     def _run(self, call: Call) -> int:
         """The cluster runs on afterwards, so that the next call does not meet this one's locks."""
-        timeline, ends = self.cluster.timeline, list[Any]()
+        timeline = self.cluster.timeline
+        ends = list[Any]()
         begun_at = timeline.now
         call(lambda response: ends.append((as_received(response), timeline.now)))
         self.driver.wake()

@@ -28,7 +28,8 @@ class Operator:
         return next(each for each in self.cluster.drivers() if each.node not in self.leaving)
 
     def order(self, order: Any) -> Any:
-        driver, responses = self.driver, list[Any]()
+        driver = self.driver
+        responses = list[Any]()
         rpc = driver.gateway.rpc
         call: Any = rpc.change_nodes if isinstance(order, MembershipCommand) else rpc.placement
         call(order, 20_000, responses.append)

@@ -88,7 +88,8 @@ class Schedule:
         return (*self.current.number, self.current.parts)
 
     def _do(self, event: Event, stream: str, callback: Callable[[], None]) -> None:
-        outer, state = self.current, self.rng.getstate()
+        outer = self.current
+        state = self.rng.getstate()
         self.current = event
         self.rng.seed(f"{self._seed} {stream}")
         callback()
@@ -120,7 +121,8 @@ def parse_event_ids(text: str) -> frozenset[EventId]:
     numbers: set[EventId] = set()
     for each in filter(None, text.split(",")):
         first, _, last = each.partition("-")
-        begin, end = _parse_event_id(first), _parse_event_id(last or first)
+        begin = _parse_event_id(first)
+        end = _parse_event_id(last or first)
         if begin[:-1] != end[:-1] or begin > end:
             raise ValueError(f"{each} is not a range of numbers")
         numbers.update((*begin[:-1], number) for number in range(begin[-1], end[-1] + 1))

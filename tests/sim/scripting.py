@@ -60,7 +60,8 @@ class SqlClient:
     """Asks the gateway of n1."""
 
     def __init__(self, simulation: Simulation) -> None:
-        self.simulation, self.driver = simulation, simulation.cluster.drivers()[0]
+        self.simulation = simulation
+        self.driver = simulation.cluster.drivers()[0]
 
     def send(self, sql: str, limit_ms: int = 0, priority: bytes = b"", held_locks: Sequence[str] = ()) -> Operation:
         operation = Operation(len(self.simulation.operations), [("schema", [sql])], 1, False, False, 10_000)
@@ -93,7 +94,9 @@ class SqlTransaction:
     """Holds an interactive transaction open. `responses` is empty while its last call waits."""
 
     def __init__(self, simulation: Simulation, driver: Driver, isolation: Isolation = Isolation.SERIALIZABLE) -> None:
-        self._simulation, self._driver, self._isolation = simulation, driver, isolation
+        self._simulation = simulation
+        self._driver = driver
+        self._isolation = isolation
         self.responses: list[Any] = []
         self.held_locks: list[str] = []
         driver.gateway.interactive.begin(0, b"", self.responses.append)

@@ -53,7 +53,8 @@ class Shrinker:
 
     def _leave_out_any(self, candidates: Callable[[], list[EventId]], size: int) -> bool:
         """Makes one pass in chunks of `size`, and returns whether it removed any."""
-        begin, any_left_out = 0, False
+        begin = 0
+        any_left_out = False
         while chunk := candidates()[begin : begin + size]:
             if self.runs >= self._max_runs:
                 return False

@@ -51,7 +51,8 @@ from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED, Reply, TxnStatus
 
 PROGRESS_WITHIN = 30  # virtual seconds after the faults
-MAX_ACTIVE, MAX_LOCKS = execution.MAX_ACTIVE, lock_planning.MAX_LOCKS
+MAX_ACTIVE = execution.MAX_ACTIVE
+MAX_LOCKS = lock_planning.MAX_LOCKS
 READERS = 3
 CPU_SECONDS = TIMEOUT_S  # this only ends endless loops, because a run normally takes a few seconds
 
@@ -100,12 +101,14 @@ class Simulation:
         self.growth.on_start(process)
 
     def run(self) -> None:
-        execution.MAX_ACTIVE, lock_planning.MAX_LOCKS = self.max_active, self.max_locks
+        execution.MAX_ACTIVE = self.max_active
+        lock_planning.MAX_LOCKS = self.max_locks
         try:
             with self.shop.small_pages(), spills.limits(self.seed):
                 self._run_phases()
         finally:  # other tests in this process need the real limits
-            execution.MAX_ACTIVE, lock_planning.MAX_LOCKS = MAX_ACTIVE, MAX_LOCKS
+            execution.MAX_ACTIVE = MAX_ACTIVE
+            lock_planning.MAX_LOCKS = MAX_LOCKS
 
     def _run_phases(self) -> None:
         if self.profile == "pairs":
@@ -114,7 +117,8 @@ class Simulation:
         with self.growth.during_setup():
             self.shop.set_up()
             self.set_up()
-        plan_stale, begin_reader = self.idempotency.plan_stale, self.readers.begin_reader
+        plan_stale = self.idempotency.plan_stale
+        begin_reader = self.readers.begin_reader
         faults = FaultInjector(
             self.cluster, self.schedule, self.profile, self._submit_for_fault, plan_stale, begin_reader
         )
@@ -192,7 +196,8 @@ class Simulation:
     def _one_request(self, steps: Steps) -> None:
         if self.historical.maybe_submit(steps):
             return
-        rng, operation = self.rng, self.submit_any(steps)
+        rng = self.rng
+        operation = self.submit_any(steps)
         if operation.no_retry and rng.random() < 0.5:
             delay = int(rng.choice((rng.uniform(0, 0.02), rng.uniform(0, 2))) * SECOND)
             self.schedule.at(delay, "status of that request", lambda: self.look_up_or_fence(operation))
@@ -237,7 +242,8 @@ class Simulation:
     def send(self, operation: Operation, priority: bytes = b"") -> Operation:
         operation.begun_at = self.cluster.timeline.now
         self.operations.append(operation)
-        node, request = operation.node, operation.request
+        node = operation.node
+        request = operation.request
         self.monitor.by_statements[id(request.statements)] = operation
         process = self.cluster.nodes[node].process
         if process is None:
@@ -245,7 +251,8 @@ class Simulation:
 
         def response(reply: Reply | StoreError) -> None:
             reply = as_received(reply)
-            operation.response, operation.responded_at = reply, self.cluster.timeline.now
+            operation.response = reply
+            operation.responded_at = self.cluster.timeline.now
             operation.end_ts = max(self.max_acknowledged_ts, self.model.max_commit_ts)
             self.cluster.log_event(f"request {operation.number} gets {formatting.answer(reply)}", node, "<")
             self.historical.on_response(operation, reply)
@@ -337,7 +344,8 @@ class Simulation:
 
     def _resolve_status(self, operation: Operation, node: int) -> None:
         """Asks for the operation's status, and asks again if an earlier fault still makes the node restart."""
-        responses, contacted = list[TxnStatus | StoreError](), None
+        responses = list[TxnStatus | StoreError]()
+        contacted = None
 
         def pending_reason() -> str:
             nonlocal responses, contacted
@@ -406,11 +414,13 @@ def _simulate(simulation: Simulation, report: Report) -> Report:
     except Violation as violation:
         report.invariant, report.violation = violation.invariant, str(violation)
     except Exception as error:  # whatever the code under test raises
-        report.invariant, report.violation = f"raised {type(error).__name__}", f"{error!r}"
+        report.invariant = f"raised {type(error).__name__}"
+        report.violation = f"{error!r}"
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
         report.trace = simulation.cluster.trace.hexdigest()
         report.committed = len(simulation.model.committed)
-        report.events, report.ended_at = simulation.schedule.events, simulation.cluster.timeline.now
+        report.events = simulation.schedule.events
+        report.ended_at = simulation.cluster.timeline.now
         simulation.cluster.close()
     return report

@@ -18,7 +18,8 @@ TABLE = (
     "CREATE TABLE t (id INT PRIMARY KEY, n INT NOT NULL)",
     f"INSERT INTO t VALUES {', '.join(f'({id}, {id})' for id in range(ROWS))}",
 )
-TOTAL, SUM = "SELECT count(*), sum(n) FROM t", sum(range(ROWS))
+TOTAL = "SELECT count(*), sum(n) FROM t"
+SUM = sum(range(ROWS))
 
 
 def ids_on(shard: int) -> list[int]:

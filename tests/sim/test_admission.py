@@ -16,7 +16,8 @@ def test_a_saturated_gateway_admits_the_poll_for_revocations(monkeypatch: pytest
     with closing(simulation.cluster):
         simulation.set_up()
         monkeypatch.setattr(gateway, "MAX_IN_FLIGHT", 0)
-        admit, poll = simulation.cluster.drivers()[0].gateway.admit, Request([Statement(revocations.QUERY)])
+        admit = simulation.cluster.drivers()[0].gateway.admit
+        poll = Request([Statement(revocations.QUERY)])
         admit(poll, 0)
         for arguments in ((poll, 1), (poll,), (Request([Statement("SELECT 1")]), 0)):
             with pytest.raises(Unavailable, match="too many requests"):

@@ -106,9 +106,11 @@ def test_a_late_statement_of_a_transaction_costs_what_an_early_one_does(session:
         return calls.total()
 
     session.run("BEGIN ISOLATION LEVEL SERIALIZABLE")
-    _, early = calls_of_statements(), calls_of_statements()
+    _ = calls_of_statements()
+    early = calls_of_statements()
     assert session.run("INSERT INTO lines (order_id) SELECT 1 FROM generate_series(1, 1000)") == ["INSERT 0 1000"]
-    _, late = calls_of_statements(), calls_of_statements()
+    _ = calls_of_statements()
+    late = calls_of_statements()
     assert session.run("SELECT 1; ROLLBACK")[0] == ["1"]
     assert late < 1.2 * early
 

@@ -46,7 +46,8 @@ class CrashPoints:
 
     def __init__(self, cluster: SimCluster, fail_at: int, within: int, fail: Failure) -> None:
         self.cluster = cluster
-        self.fail_at, self.count = fail_at, 0
+        self.fail_at = fail_at
+        self.count = 0
         self.crashing_node = 0
         self._fail = fail
         self._end = cluster.timeline.now + within
@@ -132,7 +133,8 @@ def receiver_dies(steps: CrashPoints, node: int, peer: int) -> None:
 
 def link_is_cut(steps: CrashPoints, node: int, peer: int) -> None:
     """Disconnects the two nodes from each other, which also loses the step's frame."""
-    cut, network_faults = {(node, peer), (peer, node)}, steps.cluster.network_faults
+    cut = {(node, peer), (peer, node)}
+    network_faults = steps.cluster.network_faults
     network_faults.cut.update(cut)
     steps.cluster.timeline.at(CUT_FOR, lambda: network_faults.cut.difference_update(cut))
 

@@ -10,7 +10,9 @@ from txstore.protocol import ids
 
 def test_a_replica_of_the_catalog_restarts_when_its_disk_has_room_again() -> None:
     with lockstep("CREATE TABLE t (id int PRIMARY KEY)") as cluster:
-        stores, driver, code = cluster.nodes[3].stores, cluster.drivers()[2], ids.group_code("s0")
+        stores = cluster.nodes[3].stores
+        driver = cluster.drivers()[2]
+        code = ids.group_code("s0")
         assert stores.damage("s0")
         stores.has_space = lambda: False
         driver.groups[code].fail(StoreDamaged("a page is bad"))

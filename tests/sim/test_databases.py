@@ -26,7 +26,8 @@ from tests.storage.bank import ACCOUNTS
 from txstore.errors import StoreError
 from txstore.protocol.requests import DEFAULT_CONTEXT, StatementContext
 
-TENANT, SHOP = StatementContext(search_path=("tenant", "public")), StatementContext(database="shop")
+TENANT = StatementContext(search_path=("tenant", "public"))
+SHOP = StatementContext(database="shop")
 TABLE = "CREATE TABLE t (id int PRIMARY KEY, v text, u int UNIQUE)"
 
 
@@ -87,7 +88,8 @@ def test_the_shards_refuse_a_plan_whose_table_is_hidden_by_a_new_one(simulation:
 
 @pytest.mark.parametrize("commits", [False, True])
 def test_a_new_name_counts_from_its_prepare_on(commits: bool) -> None:
-    shard, new = SpillingShard(), replace(ACCOUNTS, id=9, name="new", version=9)
+    shard = SpillingShard()
+    new = replace(ACCOUNTS, id=9, name="new", version=9)
     locks = [Lock(9, b"", "X"), Lock(CATALOG_TABLE, keys.encode([TEXT], ["new"]), "X")]
     shard.step(1, Fragment(0, "", [], [], locks, True, ddl=Change(9, (new,)), spills_ddl=True))
     shard.step(2, select(1))

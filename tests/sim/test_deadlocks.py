@@ -19,7 +19,8 @@ from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, SAVEPOINT
 from txstore.protocol.requests import Isolation, NamedLockWait, OpenTxnInfo, Reply
 
-ADD, READ = "UPDATE t SET a = a + 1 WHERE id = {}".format, "SELECT a FROM t WHERE id = {}".format
+ADD = "UPDATE t SET a = a + 1 WHERE id = {}".format
+READ = "SELECT a FROM t WHERE id = {}".format
 SUM = "SELECT sum(a) FROM t"
 
 
@@ -72,7 +73,8 @@ def test_an_older_transaction_waits_for_a_younger_one(stage: Stage) -> None:
 
 
 def test_a_cycle_across_nodes_aborts_its_youngest_member_within_a_second(stage: Stage) -> None:
-    members, rows = stage.transactions(3), [stage.one, stage.two, 99]
+    members = stage.transactions(3)
+    rows = [stage.one, stage.two, 99]
     for each, id in zip(members, rows, strict=True):
         each.rows(ADD(id))
     members[2].blocked(ADD(rows[0]))
@@ -331,7 +333,8 @@ def test_a_cycle_of_a_row_and_a_named_lock_aborts_the_holder_of_the_row(stage: S
 
 def test_a_cycle_of_named_locks_aborts_its_youngest_member(stage: Stage) -> None:
     bystander, older, younger = stage.transactions(3)
-    older.held_locks, younger.held_locks = ["a"], ["b"]
+    older.held_locks = ["a"]
+    younger.held_locks = ["b"]
     for each, claim in (bystander, "a"), (younger, "a"), (older, "b"):
         each.report_wait(claim)
     stage.simulation.cluster.run(SECOND // 4)

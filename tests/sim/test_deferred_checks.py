@@ -73,7 +73,8 @@ def test_a_commit_that_waits_for_a_parent_holds_up_no_snapshot(family: Family) -
 def test_a_commit_needs_no_worker_while_it_is_prepared(family: Family, monkeypatch: pytest.MonkeyPatch) -> None:
     family.query("INSERT INTO parents SELECT generate_series(1000, 1599)")
     family.writer.rows("INSERT INTO children SELECT generate_series(1000, 1599)")
-    in_worker, prepared = StatementProcessor.in_worker, list[bytes]()
+    in_worker = StatementProcessor.in_worker
+    prepared = list[bytes]()
 
     def watched(*arguments: Any) -> Any:
         machines = [group.machine for each in family.simulation.cluster.drivers() for group in each.groups.values()]
@@ -94,11 +95,13 @@ def test_a_commit_that_waits_for_one_parent_gives_way_at_the_other(family: Famil
 
 
 def test_deferred_checks_are_merged_and_end_when_they_pass_or_are_rolled_back() -> None:
-    simulation, numbers = Simulation(7, "calm"), count(1)
+    simulation = Simulation(7, "calm")
+    numbers = count(1)
     with closing(simulation.cluster):
         simulation._until_committed([("schema", [sql]) for sql in SCHEMA])
         driver = simulation.cluster.drivers()[0]
-        sessions, response = driver.gateway.interactive, list[Any]()
+        sessions = driver.gateway.interactive
+        response = list[Any]()
 
         def answer() -> Any:
             driver.wake()

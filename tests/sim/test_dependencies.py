@@ -23,7 +23,8 @@ _numbers = count()
 def operation(steps: list[Any], begun_at: int, responded_at: int, *read: Any) -> Operation:
     """Returns a committed operation. `read` has the rows of each reading step, in order."""
     op = Operation(next(_numbers), steps, 1)
-    op.begun_at, op.responded_at = begun_at, responded_at
+    op.begun_at = begun_at
+    op.responded_at = responded_at
     response = iter(read)
     results = [
         Result() if step_name in ("append", "write", "add_to_set") else Result([], next(response))

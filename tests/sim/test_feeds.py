@@ -36,7 +36,8 @@ REPLACEMENTS = (
     "ALTER TABLE items ALTER n TYPE BIGINT USING n + 1",
     "ALTER TABLE items DROP CONSTRAINT items_pkey, ADD PRIMARY KEY (id) DEFERRABLE",  # this needs a hidden key
 )
-KEYS, WAIT_MS = 12, 700
+KEYS = 12
+WAIT_MS = 700
 PROFILES = ("calm", "pause", "crash", "partition", "network")
 
 
@@ -62,7 +63,8 @@ class FeedRun(ActorRunner):
                 assert ts > replay.resolved or replay.rows_at(ts) == rows
 
     def _write(self) -> Actor:
-        rng, timeline = self.rng, self.simulation.cluster.timeline
+        rng = self.rng
+        timeline = self.simulation.cluster.timeline
         while True:
             yield rng.randint(0, 600 * MS)
             statements = [each for _ in range(rng.randint(1, 4)) for each in self._change(rng.randrange(KEYS))]
@@ -98,7 +100,9 @@ class FeedRun(ActorRunner):
                 self.snapshots[reply.ts] = {id: {"id": id, "n": n} for id, n in as_received(reply).results[0].rows}
 
     def _follow(self, replay: Replay) -> Actor:
-        rng, timeline, position = self.rng, self.simulation.cluster.timeline, str(self.simulation.max_acknowledged_ts)
+        rng = self.rng
+        timeline = self.simulation.cluster.timeline
+        position = str(self.simulation.max_acknowledged_ts)
         is_eager = replay is self.replays[0]
         while True:
             limit, wait_ms = (100, WAIT_MS) if is_eager else (rng.choice((1, 2, 5, 100)), 0)
@@ -109,7 +113,8 @@ class FeedRun(ActorRunner):
                 continue
             page = msgspec.msgpack.decode(answer, type=Changes)
             replay.add(page)
-            position, self.split = page.position, self.split + (page.position.count("_") > 1)
+            position = page.position
+            self.split = self.split + (page.position.count("_") > 1)
             if is_eager:
                 self.delays += [timeline.now - self.acknowledged.get(it.commit_ts, timeline.now) for it in page.changes]
             elif not page.has_more:
@@ -129,7 +134,8 @@ def test_no_change_is_missing_or_out_of_order(profile: str) -> None:
     changes = split = 0
     for seed in range(20):
         (run := FeedRun(seed, profile)).check()
-        changes, split = changes + min(len(each.changes) for each in run.replays), split + run.split
+        changes = changes + min(len(each.changes) for each in run.replays)
+        split = split + run.split
         if changes >= 100 and split >= 5:
             return
     pytest.fail(f"it has seen only {changes} changes, and {split} pages that end within a transaction")
@@ -194,7 +200,8 @@ def test_a_mutant_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 def test_the_followers_of_a_node_apply_one_large_entry_in_a_tick(monkeypatch: pytest.MonkeyPatch) -> None:
-    applied, apply = Counter[object](), driver.Group._apply
+    applied = Counter[object]()
+    apply = driver.Group._apply
 
     def counting(self: driver.Group, entries: list[Entry]) -> None:
         if not self.log.is_leader and self.group != "s0":

@@ -29,7 +29,8 @@ def bank() -> Iterator[tuple[LockstepCluster, int, int, int]]:
     """Yields an account on `s1`, and two on `s2` whose partner it is. Every node has read the first one's balance."""
     create = "CREATE TABLE accounts (id int PRIMARY KEY, partner int, balance int)"
     with lockstep(create) as cluster:
-        client, accounts = Client(cluster, 1), dict[str, list[int]]()
+        client = Client(cluster, 1)
+        accounts = dict[str, list[int]]()
         for id in range(10):
             client.rounds("INSERT INTO accounts VALUES ($1, 0, 0)", id)
             accounts.setdefault(client.response.shards[0], []).append(id)
@@ -55,7 +56,8 @@ def test_a_deposed_leader_serves_no_fresh_read() -> None:
 
 def test_a_deposed_oracle_issues_no_timestamp() -> None:
     with lockstep() as cluster:
-        old, issued = cluster.depose("c1"), list[int]()
+        old = cluster.depose("c1")
+        issued = list[int]()
         for driver in cluster.drivers():
             driver.router.add_local("c1", lambda: old)
             driver.timestamp(issued.append)
@@ -127,7 +129,8 @@ def test_a_replica_catches_up_only_with_the_entry_that_was_chosen() -> None:
     with bank() as (cluster, account, _, _):
         Client(cluster, 1).rounds(DEPOSIT, account)
         replica = cluster.drivers()[0].groups[ids.group_code("s1")]
-        slot, epoch = replica.log.last_slot, replica.log.epoch
+        slot = replica.log.last_slot
+        epoch = replica.log.epoch
         replica.catch_up(LogPosition(slot, epoch + 1))
         assert replica.applied_slot < slot
         replica.catch_up(LogPosition(slot, epoch))

@@ -33,7 +33,8 @@ def simulation() -> Iterator[Simulation]:
 
 def depose(simulation: Simulation, shard: str) -> tuple[int, int]:
     """Cuts a leader off from its followers, which elect another one. Returns the old leader and the new one."""
-    cluster, code = simulation.cluster, ids.group_code(shard)
+    cluster = simulation.cluster
+    code = ids.group_code(shard)
 
     def leaders() -> set[int]:
         return {each.node for each in cluster.drivers() if each.groups[code].served_epoch}
@@ -57,7 +58,8 @@ def test_a_deposed_leader_causes_no_error_that_has_ceased_to_be_true(
     simulation: Simulation, step_name: str, is_interactive: bool
 ) -> None:
     """The parent exists, but its shard's old leader does not know that. The key of a note is checked at the commit."""
-    parent, child = on_shard(simulation, 1), on_shard(simulation, 2)
+    parent = on_shard(simulation, 1)
+    child = on_shard(simulation, 2)
     old, new = depose(simulation, "s1")
     reply = wait_for_response(
         simulation, simulation.submit([("add_owner", [parent, "z"]), ("order", [parent, parent])], new)

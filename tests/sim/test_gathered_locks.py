@@ -26,11 +26,16 @@ ROWS = (
     "INSERT INTO orders VALUES (1, 1, 0), (2, 2, 0)",
     "INSERT INTO stock VALUES (1, 1, 0), (2, 2, 0)",
 )
-ADD_OWNER, ORDER = "INSERT INTO owners VALUES ({}, '{}')".format, "INSERT INTO orders VALUES ({}, {})".format
-CREDIT, TOTAL = "UPDATE owners SET credit = 1 WHERE id = {}".format, "UPDATE orders SET total = 1 WHERE id = {}".format
-BY_MAIL, ORDERS_OF = "SELECT * FROM owners WHERE mail = '{}'".format, "SELECT * FROM orders WHERE owner = {}".format
-DELETE, STOCK = "DELETE FROM owners WHERE id = {}".format, "INSERT INTO stock VALUES ({})".format
-OWNER, ITEM = "SELECT * FROM owners WHERE id = {}".format, "SELECT * FROM stock WHERE id = {}".format
+ADD_OWNER = "INSERT INTO owners VALUES ({}, '{}')".format
+ORDER = "INSERT INTO orders VALUES ({}, {})".format
+CREDIT = "UPDATE owners SET credit = 1 WHERE id = {}".format
+TOTAL = "UPDATE orders SET total = 1 WHERE id = {}".format
+BY_MAIL = "SELECT * FROM owners WHERE mail = '{}'".format
+ORDERS_OF = "SELECT * FROM orders WHERE owner = {}".format
+DELETE = "DELETE FROM owners WHERE id = {}".format
+STOCK = "INSERT INTO stock VALUES ({})".format
+OWNER = "SELECT * FROM owners WHERE id = {}".format
+ITEM = "SELECT * FROM stock WHERE id = {}".format
 JOIN = "SELECT * FROM orders JOIN owners ON owners.id = owner WHERE orders.id = 1"
 
 
@@ -121,7 +126,8 @@ class Transaction:
     """Runs one statement in an interactive transaction. `response` is empty while the statement waits."""
 
     def __init__(self, simulation: Simulation, sql: str) -> None:
-        self._cluster, self._driver = simulation.cluster, simulation.cluster.drivers()[0]
+        self._cluster = simulation.cluster
+        self._driver = simulation.cluster.drivers()[0]
         self.response: list[Any] = []
         self._driver.gateway.interactive.begin(0, b"", self.response.append)
         self.wait()
@@ -183,7 +189,8 @@ def test_code_joins_the_row_that_it_has_locked_and_not_the_one_that_it_has_peeke
     body = "SELECT mail FROM orders LEFT JOIN owners ON owners.id = owner WHERE orders.id = 1"
     function = f"CREATE FUNCTION claim() RETURNS text LANGUAGE sql AS '{body} FOR UPDATE OF orders SKIP LOCKED'"
     simulation._until_committed([("schema", [function])])
-    lock_peeked, pauses = CodeExecutor._lock_peeked, []
+    lock_peeked = CodeExecutor._lock_peeked
+    pauses = []
 
     async def pause_once(*arguments: Any) -> bool:
         if not pauses:

@@ -24,7 +24,8 @@ def test_one_node_grows_into_three_under_crashes_and_can_then_be_lost(monkeypatc
     monkeypatch.setattr(simulation_module, "SimCluster", partial(SimCluster, initial=(1,)))
     simulation = Simulation(seed + offset, "members", constants=Constants(rebalance_after_ms=200))
     simulation.growth.is_enabled = False  # that workload ends by waiting for all members, but n1 stays down
-    cluster, rng = simulation.cluster, simulation.rng
+    cluster = simulation.cluster
+    rng = simulation.rng
     simulation.set_up()
     simulation._plan_traffic(30, 6 * SECOND)
     simulation.schedule.at(0, "add two nodes", lambda: simulation.replacement.grow(2, 3))

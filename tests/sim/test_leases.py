@@ -14,7 +14,8 @@ from txstore.errors import LockLost
 from txstore.protocol import library_sql, lock_table
 from txstore.protocol.requests import Reply, Request, Statement
 
-CONTENDERS, TTL_S = 3, 0.4
+CONTENDERS = 3
+TTL_S = 0.4
 PROFILES = ("calm", "pause", "clocks", "crash", "partition")
 WRITES = "CREATE TABLE writes (id BIGINT PRIMARY KEY)"
 
@@ -39,10 +40,8 @@ class LeaseRun(ActorRunner):
         rng = self.rng
         while True:
             yield rng.randint(0, 300 * MS)
-            options, nonce = (
-                lock_table.ClaimRequest("lock", rng.randbytes(8).hex(), rng.random() < 0.3, "", 0),
-                rng.randbytes(8).hex(),
-            )
+            options = lock_table.ClaimRequest("lock", rng.randbytes(8).hex(), rng.random() < 0.3, "", 0)
+            nonce = rng.randbytes(8).hex()
             if isinstance(
                 granted := (yield Request(lock_table.grant(options, lock_table.NO_TICKET, nonce, TTL_S), TIMEOUT_MS)),
                 Reply,
@@ -79,7 +78,9 @@ def test_a_former_holder_never_commits(profile: str) -> None:
     for seed in range(20):
         run = run_leases(seed, profile)
         assert run.stale_writes() == []
-        grants, writes, refused = grants + len(run.grants), writes + len(run.writes), refused + run.refused
+        grants = grants + len(run.grants)
+        writes = writes + len(run.writes)
+        refused = refused + run.refused
         if min(grants, writes, refused) >= 10:
             return
     pytest.fail(f"it has seen only {grants} grants, {writes} writes and {refused} refusals")

@@ -40,7 +40,8 @@ class Store:
     """Has a table `t` of 20 rows. `first` is the id of a row on s1."""
 
     def __init__(self, simulation: Simulation) -> None:
-        self.simulation, self.cluster = simulation, simulation.cluster
+        self.simulation = simulation
+        self.cluster = simulation.cluster
         self.client = SqlClient(simulation)
         self.first = next(id for id in range(1, 21) if shard_of(id, simulation.shards) == 1)
         for table in ("t", "traffic"):
@@ -48,7 +49,8 @@ class Store:
             self.execute(f"INSERT INTO {table} SELECT n, n FROM generate_series(1, 20) AS n")
 
     def send(self, sql: str, ts: int = 0, node: int = 1) -> Operation:
-        number, as_of = len(self.simulation.operations), str(ts or "")
+        number = len(self.simulation.operations)
+        as_of = str(ts or "")
         return self.simulation.send(
             Operation(number, [("schema", [sql])], node, timeout_ms=MAX_TIMEOUT_MS, as_of=as_of)
         )
@@ -94,7 +96,8 @@ def store() -> Iterator[Store]:
 @pytest.fixture
 def gate(store: Store, monkeypatch: pytest.MonkeyPatch) -> Future[None]:
     """Stops a request after its first round on a snapshot, until the test resolves the future."""
-    gate, run = Future[None](), SnapshotAccess.run
+    gate = Future[None]()
+    run = SnapshotAccess.run
 
     async def run_and_wait(*arguments: Any) -> Any:
         rows = await run(*arguments)
@@ -137,7 +140,8 @@ def test_a_statement_keeps_its_snapshot_between_two_rounds(store: Store, gate: F
 
 
 def test_no_reader_keeps_history_for_ever(store: Store) -> None:
-    ts, responses = store.execute(SUM).ts, []
+    ts = store.execute(SUM).ts
+    responses = []
     for _ in range(17):
         store.run(1)
         responses.append(store.response(SUM, ts))
@@ -198,7 +202,8 @@ def test_the_index_of_a_silent_gateway_is_dropped_and_is_complete_if_that_return
 
 
 def test_the_operator_limits_the_age_of_all_transactions(store: Store, gate: Future[None]) -> None:
-    id, change = store.client.begin("UPDATE traffic SET a = 0"), store.send(INDEX)
+    id = store.client.begin("UPDATE traffic SET a = 0")
+    change = store.send(INDEX)
     for error in (wait_for_response(store.simulation, change), store.client.call(id, COMMIT)):
         assert (error.info.sqlstate, error.info.retryable, "txn_timeout_ms" in str(error)) == ("25P04", False, True)
     until(store.simulation, lambda: not staged(store.client.driver))

@@ -46,14 +46,16 @@ from txstore.protocol import ids
 from txstore.protocol.requests import Reply
 
 PROFILES = ("mixed", "laggard", "network", "crash", "partition", "members", "turnover", "disk", "clocks", "shop")
-COPIES, SKIPPED = 40, 1_000
+COPIES = 40
+SKIPPED = 1_000
 
 
 class Disasters:
     """`seen` counts the situations that the recoveries have met."""
 
     def __init__(self, seed: int, profile: str) -> None:
-        self.simulation, self.rng = Simulation(seed, profile), random.Random(seed)
+        self.simulation = Simulation(seed, profile)
+        self.rng = random.Random(seed)
         self.model, self.cluster = self.simulation.model, self.simulation.cluster
         self.copies: list[DiskCopy] = []
         self.seen = Counter[str]()
@@ -73,7 +75,8 @@ class Disasters:
         followers = [each for each in replicas if each is not None and not each.log.is_leader]
         if not followers or not self.simulation.setup_ts:
             return
-        follower, until = self.rng.choice(followers), timeline.now + self.rng.randint(SECOND, 3 * SECOND)
+        follower = self.rng.choice(followers)
+        until = timeline.now + self.rng.randint(SECOND, 3 * SECOND)
 
         def receive_log(sender: int, message: Any, receive: Any = follower.receive_log) -> None:
             if timeline.now >= until or not hasattr(message, "entries"):
@@ -137,7 +140,8 @@ class Disasters:
         engine = SqliteEngine(None)
         if name == SYSTEM_SHARD:
             create_system_tables(engine)
-        shards, code = ShardMap(self.simulation.shards), ids.group_code(name)
+        shards = ShardMap(self.simulation.shards)
+        code = ids.group_code(name)
         if shards.parent_of(code):
             with closing(self._shard_with_only(f"s{shards.parent_of(code)}", txns)) as parent:
                 slots = shards.slots_of(code)
@@ -159,9 +163,13 @@ class Disasters:
                 require(txn not in kept or ids.group_code(group) in point.splits, "prefix", f"{group} is missing")
                 continue
             if isinstance(store, SqliteEngine):
-                record, decode, watermarks = store.outcome(txn, True), decode_outcome, store.watermarks
+                record = store.outcome(txn, True)
+                decode = decode_outcome
+                watermarks = store.watermarks
             else:
-                record, decode, watermarks = store.decision(txn), decode_decision, store.watermarks()
+                record = store.decision(txn)
+                decode = decode_decision
+                watermarks = store.watermarks()
             if record is not None or ids.time_of(txn) > watermarks.outcome_horizon:
                 is_committed = record is not None and decode(record).commit
                 require(is_committed == (txn in kept), "prefix", f"{txn.hex()} has the wrong status")
@@ -182,7 +190,8 @@ def serving_alone(copy: DiskCopy, rebuilt: Rebuilt, old: Simulation) -> Iterator
     with started_alone(copy, rebuilt, old.cluster) as cluster:
 
         def run(steps: Steps) -> Reply:
-            request, replies = Operation(0, steps, copy.node, False, False, 8_000).request, list[Any]()
+            request = Operation(0, steps, copy.node, False, False, 8_000).request
+            replies = list[Any]()
             cluster.drivers()[0].gateway.submit(request, 0, False, b"", lambda _: None, replies.append)
             while not replies:
                 cluster.run(SECOND // 10)

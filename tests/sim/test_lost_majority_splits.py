@@ -23,14 +23,16 @@ from txstore.protocol import ids
 from txstore.protocol.placement import ChangeSettings
 from txstore.protocol.requests import ABORTED, COMMITTED, EXPIRED
 
-UNSPLIT, SPLIT = ["s1"], ["s2", "s3"]
+UNSPLIT = ["s1"]
+SPLIT = ["s2", "s3"]
 
 
 class History:
     """`txns` has the ids of the writes, each of which adds 1 to one row. `drawn` is the sequence's last value."""
 
     def __init__(self, cluster: LockstepCluster) -> None:
-        self.cluster, self.client = cluster, Client(cluster, 2)
+        self.cluster = cluster
+        self.client = Client(cluster, 2)
         self.txns: list[str] = []
         self.drawn = 0
 

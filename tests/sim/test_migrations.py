@@ -78,7 +78,8 @@ def sqlstate(response: Any) -> str:
 
 @pytest.mark.parametrize(("end", "state"), [(COMMIT, "42P07"), long(ROLLBACK, "")])
 def test_a_new_name_is_locked(stage: Stage, end: int, state: str) -> None:
-    first, second = stage.begin(2, "CREATE TABLE u (id INT)"), stage.begin(3)
+    first = stage.begin(2, "CREATE TABLE u (id INT)")
+    second = stage.begin(3)
     second.blocked("ALTER TABLE t RENAME TO u")
     first.call(end)
     assert sqlstate(second.response()) == state
@@ -109,7 +110,8 @@ def test_what_a_new_entry_depends_on_can_be_written_but_not_dropped(stage: Stage
 @pytest.mark.long
 def test_a_change_is_planned_again_once_it_has_its_locks(stage: Stage) -> None:
     """A view does not change its table's version, so no shard would refuse the first plan."""
-    first, second = stage.begin(2, "CREATE VIEW v AS SELECT id FROM t"), stage.begin(3)
+    first = stage.begin(2, "CREATE VIEW v AS SELECT id FROM t")
+    second = stage.begin(3)
     second.blocked("DROP TABLE t CASCADE")
     first.commit()
     second.result()
@@ -118,7 +120,8 @@ def test_a_change_is_planned_again_once_it_has_its_locks(stage: Stage) -> None:
 
 
 def test_a_truncate_waits_for_a_new_foreign_key_and_then_locks_even_an_empty_table(stage: Stage) -> None:
-    first, second = stage.begin(2, "CREATE TABLE u (id INT REFERENCES t)", "INSERT INTO t VALUES (3)"), stage.begin(3)
+    first = stage.begin(2, "CREATE TABLE u (id INT REFERENCES t)", "INSERT INTO t VALUES (3)")
+    second = stage.begin(3)
     second.blocked("TRUNCATE t CASCADE")
     first.commit()
     second.result()
@@ -131,7 +134,8 @@ def test_a_truncate_waits_for_a_new_foreign_key_and_then_locks_even_an_empty_tab
 
 
 def test_a_rollback_also_ends_the_reservation_of_versions(stage: Stage) -> None:
-    txn, gateway = stage.begin(2), stage.cluster.drivers()[1].gateway
+    txn = stage.begin(2)
+    gateway = stage.cluster.drivers()[1].gateway
     txn.start("CREATE TABLE u (id INT)")
     until(stage.simulation, lambda: gateway.attempts.sessions)
     (running,) = gateway.interactive.open.values()

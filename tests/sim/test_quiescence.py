@@ -107,7 +107,8 @@ def test_a_quiescent_leader_is_replaced_within_the_usual_time(fault: str) -> Non
 
 def test_a_shard_quiesces_without_a_dead_follower_which_catches_up_when_it_returns() -> None:
     with at_rest(TABLE) as cluster:
-        leader, epoch = replica(cluster, 2), served_epoch(cluster)
+        leader = replica(cluster, 2)
+        epoch = served_epoch(cluster)
         cluster.crash(3)
         Client(cluster, 1).rounds("INSERT INTO t VALUES (1)")
         settle(cluster)
@@ -130,7 +131,8 @@ def test_an_idle_shard_returns_to_its_preferred_leader() -> None:
 
 def test_a_lost_round_and_a_lost_handover_are_repeated() -> None:
     with at_rest() as cluster:
-        leader, confirmed = replica(cluster, 2), list[bool]()
+        leader = replica(cluster, 2)
+        confirmed = list[bool]()
         cluster.run(2 * SECOND)
         for lost, begin, is_done in (
             (Heartbeat, lambda: leader.read_index(confirmed.append), lambda: confirmed == [True]),

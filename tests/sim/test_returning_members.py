@@ -51,7 +51,8 @@ class Removal:
         constants = Constants(segment_bytes=2_000, journal_segments=1)
         self.simulation = Simulation(1, "members", constants=constants)
         self.simulation.set_up()
-        self.leader, self.code = leaders(self.simulation)[name], ids.group_code(name)
+        self.leader = leaders(self.simulation)[name]
+        self.code = ids.group_code(name)
         self.node = self.leader.node % 3 + 1
         remove(self.leader, self.node)
 
@@ -78,7 +79,8 @@ def test_a_tombstone_survives_the_deletion_of_its_segment_and_a_restart(name: st
     simulation = removal.simulation
     removal.driver.placement._begin = lambda code, message: None
     removal.until_deleted()
-    removed_at, segment = removal.driver.placement.removed_at[removal.code], removal.driver.journal.segment
+    removed_at = removal.driver.placement.removed_at[removal.code]
+    segment = removal.driver.journal.segment
     while removal.driver.compaction.released < segment + 4:
         simulation._until_committed([("add", [account, 1]) for account in range(4)], removal.leader.node)
     for _ in range(10):  # released segments are deleted when the next one begins
@@ -95,8 +97,10 @@ def test_a_tombstone_survives_the_deletion_of_its_segment_and_a_restart(name: st
 def test_a_replica_does_not_start_until_the_old_store_is_deleted() -> None:
     removal = Removal("s1")
     removal.until_deleted()
-    env, held = removal.driver.env, []
-    in_thread, env.in_thread = env.in_thread, lambda *job: held.append(job)
+    env = removal.driver.env
+    held = []
+    in_thread = env.in_thread
+    env.in_thread = lambda *job: held.append(job)
     until(removal.simulation, lambda: removal.node in removal.driver.placement.members("s1").learners)
     removal.simulation._run(SECOND)
     assert removal.code not in removal.driver.groups
@@ -109,7 +113,8 @@ def test_a_replica_does_not_start_until_the_old_store_is_deleted() -> None:
 def test_a_removed_replica_that_is_ahead_of_the_announcement_asks_for_a_new_one() -> None:
     removal = Removal("c1")
     removal.leader.reconfigure = lambda members: None  # type: ignore[method-assign]
-    placement, seen = removal.driver.placement, []
+    placement = removal.driver.placement
+    seen = []
     receive = placement.on_announcement
 
     def outdate_first(code: int, message: MembersAnnouncement) -> None:
@@ -132,7 +137,8 @@ def test_followers_are_removed_and_return_under_faults(seed: int, offset: int) -
 
     def remove_followers() -> None:
         for name, leader in leaders(simulation).items():
-            members, process = leader.configuration.members, simulation.cluster.nodes[leader.node].process
+            members = leader.configuration.members
+            process = simulation.cluster.nodes[leader.node].process
             is_settled = leader.log.configuration == leader.configuration and len(members.all) == 3
             if name != "s0" and is_settled and process and not process.is_paused and simulation.rng.random() < 0.3:
                 remove(leader, simulation.rng.choice(members.others(leader.node)))

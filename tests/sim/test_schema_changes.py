@@ -28,14 +28,18 @@ TABLES = (
     "CREATE TABLE t (id INT PRIMARY KEY, a INT, b INT)",
 )
 ROWS = ("INSERT INTO p VALUES (1), (2)", "INSERT INTO t SELECT n, n, -n FROM generate_series(1, 20) AS n")
-UNIQUE, FOREIGN_KEY, CHECK, REFUSED = "23505", "23503", "23514", "0A000"
+UNIQUE = "23505"
+FOREIGN_KEY = "23503"
+CHECK = "23514"
+REFUSED = "0A000"
 
 
 class SchemaTestbed:
     """Runs statements in a calm simulation whose backfills have small pages."""
 
     def __init__(self, simulation: Simulation) -> None:
-        self.simulation, self.cluster = simulation, simulation.cluster
+        self.simulation = simulation
+        self.cluster = simulation.cluster
 
     def submit(self, *sqls: str, node: int = 1, timeout_ms: int = 10_000, as_of: str = "") -> Callable[[], Any]:
         """Submits a request. Returns a function that waits for its reply or its error."""
@@ -194,7 +198,8 @@ def test_an_index_refuses_overlong_values_while_it_is_being_built(store: SchemaT
 
 
 def test_a_backfill_checks_the_values_that_the_rows_will_have(store: SchemaTestbed) -> None:
-    add, drop = "ALTER TABLE t ADD c INT DEFAULT {} REFERENCES p".format, "ALTER TABLE t ALTER c DROP DEFAULT"
+    add = "ALTER TABLE t ADD c INT DEFAULT {} REFERENCES p".format
+    drop = "ALTER TABLE t ALTER c DROP DEFAULT"
     assert store.query(add(99), drop) == FOREIGN_KEY
     assert store.query(add(1), drop, "ALTER TABLE t ADD s SERIAL") == REFUSED
     assert store.query(add("1 NOT NULL"), drop) == []
@@ -272,7 +277,8 @@ def test_a_historical_read_sees_rows_that_a_later_constraint_forbids(
 
 def test_every_snapshot_keeps_its_schema_after_a_restart(store: SchemaTestbed) -> None:
     changes = ("RENAME a TO c", "DROP b, ADD a INT DEFAULT 7", "ALTER c TYPE TEXT", "RENAME TO u")
-    query, replies = "SELECT * FROM t WHERE id = 1", []
+    query = "SELECT * FROM t WHERE id = 1"
+    replies = []
     for change in changes:
         replies.append(store.submit(query)())
         store.execute(f"ALTER TABLE t {change}")
@@ -316,7 +322,8 @@ def test_the_action_of_a_foreign_key_takes_its_values_from_the_sequence(store: S
 def test_no_change_waits_for_its_deadline_because_another_one_copies_the_table(
     store: SchemaTestbed, other: str, delay_ms: int
 ) -> None:
-    begun_at, first = store.cluster.timeline.now, store.submit("ALTER TABLE t ALTER a TYPE TEXT")
+    begun_at = store.cluster.timeline.now
+    first = store.submit("ALTER TABLE t ALTER a TYPE TEXT")
     store.cluster.run(delay_ms * MS)
     answers = [store.submit(other, node=2)(), first()]
     assert store.cluster.timeline.now - begun_at < 5 * SECOND

@@ -57,9 +57,11 @@ def test_values_rise_across_a_change_of_leaders() -> None:
 
 def test_no_value_is_handed_out_before_it_is_durable() -> None:
     with lockstep("CREATE SEQUENCE s", NEXTVAL) as cluster:
-        client, shard = Client(cluster, 1), reserving_shard(cluster)
+        client = Client(cluster, 1)
+        shard = reserving_shard(cluster)
         cluster.isolate(client.driver.leader_of(shard), shard)
-        drawn, sequence = list[Any](), client.driver.catalog.table("s")
+        drawn = list[Any]()
+        sequence = client.driver.catalog.table("s")
         assert sequence is not None
         client.driver.gateway.rpc.draw(shard, sequence, 1, 0, 1_000, lambda state, error: drawn.append(state))
         cluster.run(200 * MS)
@@ -78,7 +80,8 @@ def test_an_idle_sequence_has_no_gap_after_a_change_of_leaders() -> None:
 def test_concurrent_draws_leave_no_gap_while_reservations_end_and_requests_arrive_twice() -> None:
     """Each `setval` ends the reservation and changes nothing, because it only moves the sequence ahead to 1."""
     with lockstep(*IN_USE) as cluster:
-        rng, replies = random.Random(1), list[Any]()
+        rng = random.Random(1)
+        replies = list[Any]()
         cluster.doubled = (SequenceRequest,)
         for number in range(100):
             client = Client(cluster, rng.choice(list(cluster.nodes)))
@@ -94,7 +97,8 @@ def test_concurrent_draws_leave_no_gap_while_reservations_end_and_requests_arriv
 def test_a_batch_that_runs_again_draws_again_after_its_setval() -> None:
     tables = "CREATE TABLE t (id int PRIMARY KEY DEFAULT nextval('s'), v int)", "CREATE TABLE u (id int PRIMARY KEY)"
     with lockstep("CREATE SEQUENCE s", *tables) as cluster:
-        client, replies = Client(cluster, 1), list[Any]()
+        client = Client(cluster, 1)
+        replies = list[Any]()
         gateway = client.driver.gateway
 
         def run(call: Any, *arguments: Any) -> None:

@@ -28,7 +28,8 @@ def client() -> Iterator[SqlClient]:
 def test_a_new_limit_is_checked_against_values_that_were_taken_after_planning(
     client: SqlClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read, pause = SchemaChanger._read_last_values, Future[None]()
+    read = SchemaChanger._read_last_values
+    pause = Future[None]()
 
     async def read_and_pause(*arguments) -> None:
         await read(*arguments)

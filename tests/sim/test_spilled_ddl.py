@@ -43,7 +43,8 @@ WIDER = with_columns(9, a=5)
 
 def migrating(engine: Any = None) -> SpillingShard:
     """In three steps, TXN has changed a row, added a column and created a table."""
-    shard, locks = SpillingShard(engine), [Lock(2, b"", "X"), Lock(9, b"", "X")]
+    shard = SpillingShard(engine)
+    locks = [Lock(2, b"", "X"), Lock(9, b"", "X")]
     shard.step(1, update(1, 1))
     shard.step(2, Fragment(0, "", [], [(2, 1)], locks, True, ddl=Change(9, (WIDER, NEW)), spills_ddl=True))
     assert [each.ddl is not None for each in shard.step(3, replace(select(1), tables=[(2, 9)]))] == [False, True]
@@ -107,7 +108,9 @@ class Migration:
     """Spills into a store with two accounts, at timestamps from 21 on."""
 
     def __init__(self, path: Path | None = None) -> None:
-        self.engine, self.count, self.ts = with_accounts(SqliteEngine(path), (1, 100), (2, 200)), 0, 20
+        self.engine = with_accounts(SqliteEngine(path), (1, 100), (2, 200))
+        self.count = 0
+        self.ts = 20
 
     def _apply(self, method: Any, *arguments: Any) -> None:
         self.engine.begin()
@@ -190,7 +193,8 @@ def test_a_rewind_removes_a_change_that_is_open_or_commits_later(earlier: str, e
 def test_a_rewind_keeps_a_change_that_has_committed_by_then() -> None:
     migration = Migration()
     migration.play("add update undo undo add update add commit")
-    engine, tables = migration.engine, migration.engine.tables()
+    engine = migration.engine
+    tables = migration.engine.tables()
     define(engine, Change(60, (with_columns(60, c3=5, c4=5, lost=8),)), 60)
     rewind_shard(engine, 50, 60)
     assert engine.tables() == tables

@@ -75,7 +75,8 @@ class Reader(Client):
 
     def events(self) -> list[Callable[[], None]]:
         """Returns what happens between the first pages."""
-        split, forget = self.cluster.split, partial(setattr, self, "forgets", True)
+        split = self.cluster.split
+        forget = partial(setattr, self, "forgets", True)
         return [partial(split, "s1"), partial(split, "s3"), forget, partial(self.cluster.delete, "s1")]
 
 
@@ -91,8 +92,10 @@ KEYS = {
 @pytest.mark.parametrize("type", [it if it == "INT" else pytest.param(it, marks=pytest.mark.long) for it in KEYS])
 def test_a_feed_continues_in_the_middle_of_a_transaction(type: str) -> None:
     with lockstep(f"CREATE TABLE t (id {type} PRIMARY KEY, n INT)") as cluster:
-        reader, seen = Reader(cluster, 1), []
-        page, events = reader.changes(""), reader.events()
+        reader = Reader(cluster, 1)
+        seen = []
+        page = reader.changes("")
+        events = reader.events()
         reader.rounds("INSERT INTO t VALUES " + ", ".join(f"('{key}', {n})" for n, key in enumerate(KEYS[type])))
         while (page := reader.changes(page.position, 2)).changes:
             seen += [each.after["n"] for each in page.changes]
@@ -105,7 +108,8 @@ def test_a_feed_continues_in_the_middle_of_a_transaction(type: str) -> None:
 def test_a_waiting_feed_wakes_when_its_shard_splits_or_has_split() -> None:
     with lockstep(*TABLE) as cluster:
         reader = Reader(cluster, 1)
-        position, began = reader.changes("").position, cluster.timeline.now
+        position = reader.changes("").position
+        began = cluster.timeline.now
         cluster.timeline.at(SECOND, partial(cluster.request_split, "s1"))
         reader.changes(position, wait_ms=TIMEOUT_MS // 2)
         assert SECOND < cluster.timeline.now - began < 3 * SECOND
@@ -116,7 +120,8 @@ def test_a_waiting_feed_wakes_when_its_shard_splits_or_has_split() -> None:
             cluster.crash(node)
             cluster.start(node)
         cluster.run(3 * SECOND)
-        reader, began = Reader(cluster, 1), cluster.timeline.now
+        reader = Reader(cluster, 1)
+        began = cluster.timeline.now
         reader.forgets = True
         assert len(reader.changes(position, wait_ms=TIMEOUT_MS // 2).changes) == 1
         assert cluster.timeline.now - began < SECOND
@@ -126,7 +131,9 @@ def test_a_waiting_feed_wakes_when_its_shard_splits_or_has_split() -> None:
 def test_a_backup_gets_each_version_once(is_full: bool) -> None:
     with patch.object(versions, "PAGE_ROWS", 3), lockstep(TABLE[0]) as cluster:
         reader: Any = Reader(cluster, 1)
-        after, events, seen = 0 if is_full else dump.now(reader), reader.events(), []
+        after = 0 if is_full else dump.now(reader)
+        events = reader.events()
+        seen = []
         for sql in (TABLE[1], "UPDATE t SET n = -1"):
             reader.rounds(sql)
         scan = VersionScan("s1", after, 0, [reader.driver.catalog.table("t").id])
@@ -148,7 +155,8 @@ def test_the_archiver_finds_the_ids_in_new_and_in_retired_shards(monkeypatch: py
             reader.rounds(f"UPDATE t SET n = n + 1 WHERE id = {ids_on(7)[0]}")
             return {reader.response.commit_ts: reader.response.id}
 
-        finder, committed = transactions.IdFinder(), commit()
+        finder = transactions.IdFinder()
+        committed = commit()
         assert finder.find(reader, set(committed)) == committed
         for shard in ("s1", "s3"):
             cluster.split(shard)
@@ -162,7 +170,8 @@ def test_the_archiver_finds_the_ids_in_new_and_in_retired_shards(monkeypatch: py
 def test_the_name_of_a_shard_means_the_same_rows_for_ever() -> None:
     with lockstep(*TABLE) as cluster:
         reader = Reader(cluster, 1)
-        pages, events = [reader.page("s1")], reader.events()
+        pages = [reader.page("s1")]
+        events = reader.events()
         while pages[-1].next != END_OF_SHARD:
             if events:
                 events.pop(0)()

@@ -33,7 +33,9 @@ CHANGES = (
 
 def test_the_timestamp_of_an_earlier_pause_is_not_used() -> None:
     with lockstep(*TABLE) as cluster:
-        client, splitter, drawn = Client(cluster, 1), cluster.leader_of("s1").splitter, list[Any]()
+        client = Client(cluster, 1)
+        splitter = cluster.leader_of("s1").splitter
+        drawn = list[Any]()
         with patch.object(splitter, "_propose", lambda *arguments: drawn.append(arguments)):
             cluster.request_split("s1")
             cluster.run_until(lambda: drawn)
@@ -46,11 +48,13 @@ def test_the_timestamp_of_an_earlier_pause_is_not_used() -> None:
 
 def test_a_shard_stays_closed_however_long_its_split_takes_to_be_chosen() -> None:
     with lockstep(*TABLE) as cluster:
-        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
         with patch.object(leader, "_must_apply", lambda: leader.log.configuration.members.split is None):
             cluster.request_split("s1")
             cluster.run_until(lambda: leader.log.configuration.members.split, MS)
-            responses, last_slot = start(client, UPDATE), leader.log.last_slot
+            responses = start(client, UPDATE)
+            last_slot = leader.log.last_slot
             cluster.run(SECOND)
             assert leader.log.last_slot == last_slot
         cluster.run_until(lambda: responses)
@@ -119,8 +123,10 @@ def test_a_schema_change_succeeds_whenever_a_shard_splits(sql: str, pages: int) 
 def test_a_commit_whose_answer_is_lost_until_its_shard_is_deleted_is_not_repeated() -> None:
     kept = dict.fromkeys(("history_kept_ms", "outcomes_kept_ms", "txn_age_max_ms"), 3_000)
     with lockstep(*TABLE, nodes=3, shards=2, watermark_every_ms=200, **kept) as cluster:
-        client, leader = Client(cluster, 1), cluster.leader_of("s1")
-        send, receive = leader.send, leader.receive
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
+        send = leader.send
+        receive = leader.receive
         leader.send = lambda *to: None if type(to[2]) is Finished else send(*to)
         leader.receive = lambda sender, message: None if type(message) is TxnHeartbeat else receive(sender, message)
         responses = start(client, UPDATE)

@@ -24,7 +24,9 @@ JOIN = "SELECT count(*), sum(b.n) FROM t AS a JOIN t AS b ON a.n + 0 = b.n"
 
 def run_with_split(client: Client, sql: str, reads: int, is_outdated: bool) -> Any:
     """Splits `s1` after this many snapshot reads, and returns the rows."""
-    router, counter, paused = client.driver.gateway.reads, itertools.count(), list[Future[None]]()
+    router = client.driver.gateway.reads
+    counter = itertools.count()
+    paused = list[Future[None]]()
     read = router.read
 
     async def pausing(*arguments: Any) -> Any:
@@ -59,7 +61,8 @@ def test_a_copy_of_a_database_has_each_row_and_index_entry(reads: int, is_outdat
         lockstep(*TABLE, "CREATE UNIQUE INDEX ON t (n)") as cluster,
         patch.multiple(template_copy, PAGE_ROWS=6, TXN_STEPS=2),
     ):
-        client, shop = Client(cluster, 1), StatementContext(database="shop")
+        client = Client(cluster, 1)
+        shop = StatementContext(database="shop")
         run_with_split(client, "CREATE DATABASE shop TEMPLATE txstore", reads, is_outdated)
         duplicates = Statement("INSERT INTO t SELECT id + 100, n FROM t ON CONFLICT DO NOTHING", context=shop)
         assert submit(client, Request([duplicates, Statement(TOTAL, context=shop)])).results[1].rows == [[ROWS, SUM]]
@@ -86,11 +89,13 @@ def test_spilled_and_cached_tables_have_each_row(reads: int, is_outdated: bool) 
 
 def test_a_refused_request_keeps_to_its_single_attempt_and_to_its_key() -> None:
     with lockstep(*TABLE) as cluster:
-        client, commits = Client(cluster, 1), 0
+        client = Client(cluster, 1)
+        commits = 0
         for shard in ("s1", "s2"):
             cluster.split(shard)
         for at, where in enumerate(("id = 1", "id + 0 = 1", "id = (SELECT min(id) + 1 FROM t)")):
-            statements, ids = [Statement(f"UPDATE t SET n = n + 1 WHERE {where}")], list[str]()
+            statements = [Statement(f"UPDATE t SET n = n + 1 WHERE {where}")]
+            ids = list[str]()
             forget_splits(client)
             response = submit(client, Request(statements), ids)
             assert len(ids) == 1

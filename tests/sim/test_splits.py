@@ -70,7 +70,8 @@ def test_no_statement_fails_because_of_an_outdated_route() -> None:
 
 def test_a_split_waits_for_an_open_transaction_and_the_children_get_its_spills() -> None:
     with lockstep(*TABLE) as cluster:
-        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
         id = begin(client, "UPDATE t SET n = 0", "ALTER TABLE t ADD m INT", "SELECT * FROM t")
         cluster.request_split("s1")
         cluster.run(2 * SECOND)
@@ -101,7 +102,8 @@ def test_only_a_transaction_without_a_table_lock_is_aborted_when_the_time_is_up(
 
 def test_a_prepared_transaction_holds_up_the_split_but_not_other_writes() -> None:
     with lockstep(*TABLE, drain_timeout_ms=1) as cluster:
-        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
         send = client.driver._send
         client.driver._send = lambda *to: None if type(to[2]) is Decide else send(*to)  # type: ignore[method-assign,assignment]
         responses = start(client, f"UPDATE t SET n = n + 1 WHERE id IN ({ids_on(1)[0]}, {ids_on(2)[0]})")
@@ -117,7 +119,8 @@ def test_a_prepared_transaction_holds_up_the_split_but_not_other_writes() -> Non
 
 def test_a_leader_that_has_not_applied_its_split_reads_nothing_and_draws_no_value() -> None:
     with lockstep(*TABLE, "CREATE SEQUENCE s", *["SELECT nextval('s')"] * 3, shards=1) as cluster:
-        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
         must_apply = leader._must_apply
         leader._must_apply = lambda: leader.machine.leadership.drain.state != CLOSED
         leader.driver.placement.on_announcement = lambda code, message: None
@@ -158,7 +161,8 @@ def test_a_split_goes_on_after_a_crash(step: str, victims: tuple[int, ...]) -> N
 def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_deleted() -> None:
     kept = dict.fromkeys(("history_kept_ms", "outcomes_kept_ms", "txn_age_max_ms"), 3_000)
     with lockstep(*TABLE, nodes=3, shards=2, watermark_every_ms=200, **kept) as cluster:
-        client, update = Client(cluster, 3), f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
+        client = Client(cluster, 3)
+        update = f"UPDATE t SET n = n + 1 WHERE id = {ids_on(1)[0]}"
         client.rounds(update)
         status = partial(client.driver.gateway.rpc.txn_status, client.response.id, True, 3_000)
         cluster.split("s1")
@@ -166,10 +170,8 @@ def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_delete
         assert client.response.state == COMMITTED
         assert not cluster.leader_of("s1").machine.is_expired
         cluster.run_until(lambda: cluster.leader_of("s1").machine.is_expired)
-        members, deleted = (
-            cluster.leader_of("s0").configuration.members,
-            {1: cluster.leader_of("s1").machine.state.split.ts},
-        )
+        members = cluster.leader_of("s0").configuration.members
+        deleted = {1: cluster.leader_of("s1").machine.state.split.ts}
         cluster.leader_of("s0").reconfigure(replace(members, membership=replace(members.membership, deleted=deleted)))
         cluster.run_until(lambda: not any("s1" in node.stores.live for node in cluster.nodes.values()))
         client.rounds_of(status)
@@ -185,7 +187,8 @@ def test_a_retired_shard_keeps_its_outcomes_until_they_expire_and_is_then_delete
 
 def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> None:
     with lockstep(*TABLE) as cluster:
-        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
         updates = [f"UPDATE t SET n = n + 1 WHERE id = {id}" for id in ids_on(1)]
         long = begin(client, updates[0])
         leader.hand_over(3)
@@ -194,7 +197,8 @@ def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> Non
         assert isinstance(call(client, long, COMMIT), Reply)
         cluster.run_until(lambda: leader.machine.leadership.drain.state == DRAINING)
         assert client.rows(updates[2], timeout_ms=100) == []
-        new, responses = begin(client), list[Any]()
+        new = begin(client)
+        responses = list[Any]()
         client.driver.gateway.interactive.handle(TxnRequest(0, new, RUN, 0, [Statement(updates[3])]), responses.append)
         assert isinstance(call(client, short, COMMIT), Reply)
         cluster.run_until(lambda: responses)
@@ -205,7 +209,8 @@ def test_a_handover_waits_for_open_transactions_and_holds_only_new_ones() -> Non
 
 def test_a_column_that_is_rolled_back_after_the_copy_leaves_no_values_to_the_next_one() -> None:
     with lockstep(*TABLE) as cluster:
-        client, leader = Client(cluster, 1), cluster.leader_of("s1")
+        client = Client(cluster, 1)
+        leader = cluster.leader_of("s1")
         id = begin(client, "ALTER TABLE t ADD m INT DEFAULT 1000", "SELECT * FROM t")
         cluster.request_split("s1")
         cluster.run_until(lambda: leader.splitter.phase == "waiting for open transactions")
@@ -229,7 +234,8 @@ def test_a_voter_that_missed_a_split_and_its_parent_still_makes_a_majority() -> 
     with lockstep(*TABLE) as cluster:
         cluster.crash(3)
         cluster.split("s1")
-        members, ts = cluster.leader_of("s0").configuration.members, cluster.drivers()[0].placement.split_ts(1)
+        members = cluster.leader_of("s0").configuration.members
+        ts = cluster.drivers()[0].placement.split_ts(1)
         cluster.leader_of("s0").reconfigure(replace(members, membership=replace(members.membership, deleted={1: ts})))
         cluster.run(SECOND)
         for node in (1, 2):
@@ -242,7 +248,8 @@ def test_a_voter_that_missed_a_split_and_its_parent_still_makes_a_majority() -> 
 @pytest.mark.parametrize(("verb", "is_interactive"), [("DELETE", False), ("DELETE", True), ("SELECT n", False)])
 def test_a_request_that_reaches_a_child_before_its_replica_is_repeated_at_once(verb: str, is_interactive: bool) -> None:
     with lockstep(*TABLE) as cluster:
-        client, sql = Client(cluster, cluster.leader_of("s1").node), f"{verb} FROM t WHERE id = {ids_on(3)[0]}"
+        client = Client(cluster, cluster.leader_of("s1").node)
+        sql = f"{verb} FROM t WHERE id = {ids_on(3)[0]}"
         client.rows(sql)
         step = TxnRequest(0, begin(client), RUN, 0, [Statement(sql)])
         with patch.object(Placement, "_join", autospec=True) as join:

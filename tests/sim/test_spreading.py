@@ -27,7 +27,8 @@ SETUP = ("CREATE TABLE t (id int PRIMARY KEY, v int)", "INSERT INTO t VALUES (1,
 
 def record_messages(cluster: LockstepCluster) -> list[tuple[int, str, Any]]:
     """Returns a list that gets the receiver, the group and the message for all that nodes send from now on."""
-    sent, post = list[tuple[int, str, Any]](), cluster.post
+    sent = list[tuple[int, str, Any]]()
+    post = cluster.post
 
     def record(delay: int, sender: int, peer: int, data: bytes, label: str = "") -> None:
         sent.extend((peer, ids.group_name(code), message) for code, message in peer_codec.decode(data))
@@ -58,7 +59,9 @@ def test_a_gateway_that_leads_no_coordinator_group_uses_all_that_have_a_majority
 
 def test_requests_for_timestamps_share_quorum_rounds_but_none_that_began_before_them() -> None:
     with lockstep() as cluster:
-        oracle, issued, sent = cluster.drivers()[0], list[int](), record_messages(cluster)
+        oracle = cluster.drivers()[0]
+        issued = list[int]()
+        sent = record_messages(cluster)
         cluster.dropped = (HeartbeatReply,)
         for _ in range(10):
             oracle.timestamp(issued.append)
@@ -74,7 +77,9 @@ def test_requests_for_timestamps_share_quorum_rounds_but_none_that_began_before_
 
 def test_a_check_of_the_catalog_involves_only_the_voters_of_s0() -> None:
     with lockstep(nodes=7) as cluster:
-        leader, errors, sent = cluster.drivers()[0], list[Any](), record_messages(cluster)
+        leader = cluster.drivers()[0]
+        errors = list[Any]()
+        sent = record_messages(cluster)
         leader.gateway.rpc.refresh_catalog(leader.now + 10, errors.append)
         cluster.run(MS // 10)
         assert (errors, {peer for peer, group, _ in sent if group == "s0"}) == ([None], {1, 2, 3, 4, 5})
@@ -97,7 +102,8 @@ def test_gateways_use_different_shards_for_statements_that_read_no_rows() -> Non
 @pytest.mark.parametrize("commits", [True, long(False)])
 def test_a_leaving_node_waits_for_its_open_transaction_but_not_for_ever(commits: bool) -> None:
     with lockstep(*SETUP, nodes=4, interactive_idle_ms=300_000) as cluster:
-        leaving, responses = cluster.drivers()[3], list[Any]()
+        leaving = cluster.drivers()[3]
+        responses = list[Any]()
         leaving.gateway.interactive.begin(0, b"", responses.append)
         Operator(cluster).order(MembershipCommand(REMOVE, 4))
         cluster.run_until(lambda: len(leaving.groups) <= 1)

@@ -20,7 +20,8 @@ from typing import Any
 from tests.sql.differential import DatabasePair, QueryOutcome, database_pair, difference
 
 MIN_EQUAL = 0.99
-EQUAL, UNEXPLAINED = "equal", "unexplained"
+EQUAL = "equal"
+UNEXPLAINED = "unexplained"
 TIES = "the statement leaves open which of several rows comes first, and the store's choice is a valid one"
 SYSTEM_TABLE = "PostgreSQL's catalog also lists the store's own table txstore_tables"
 NONDETERMINISTIC = "the values come from the clock or from a random number"
@@ -47,7 +48,8 @@ class Replay:
         kind, _, name = context.partition(":")
         if (wanted := {"C": name, "T": name.rpartition(".")[0]}.get(kind, "")) != self._class:
             self._databases.run("ROLLBACK")
-            self._class, self._test = wanted, ""
+            self._class = wanted
+            self._test = ""
             if wanted:
                 self._databases.run("BEGIN")
         if kind == "T" and name != self._test:

@@ -204,7 +204,8 @@ class Generator:
         return self.rng.choice([self._logic, self._compare, self._compare, self._test, self._range])(depth)
 
     def _logic(self, depth: int) -> str:
-        left, right = self.expression("BOOLEAN", depth), self.expression("BOOLEAN", depth)
+        left = self.expression("BOOLEAN", depth)
+        right = self.expression("BOOLEAN", depth)
         return self.rng.choice([f"{left} AND {right}", f"{left} OR {right}", f"NOT {left}"])
 
     def _compare(self, depth: int) -> str:

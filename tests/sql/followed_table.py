@@ -15,7 +15,8 @@ def write(store: StoreClient, *sqls: str) -> int:
 
 def replayed(store: StoreClient, start: int, limit: int = 1_000) -> list[RowChange]:
     """Returns the changes, which must give the table's rows."""
-    replay, page = Replay("id"), None
+    replay = Replay("id")
+    page = None
     while page is None or page.has_more:
         replay.add(page := store.client.changes("t", start if page is None else page.position, limit=limit))
         assert len(page.changes) <= limit

@@ -18,7 +18,10 @@ from typing import Any, NamedTuple
 from tests.sql.differential import DatabasePair, QueryOutcome, database_pair, difference
 
 MIN_ANSWERED = 0.995
-RIGHT, AS_POSTGRES, UNANSWERED, WRONG = "as in the file", "as PostgreSQL, not as in the file", "unanswered", "wrong"
+RIGHT = "as in the file"
+AS_POSTGRES = "as PostgreSQL, not as in the file"
+UNANSWERED = "unanswered"
+WRONG = "wrong"
 
 
 class Record(NamedTuple):
@@ -58,7 +61,8 @@ def _printed(value: Any, letter: str) -> str:
 
 
 def _values(record: Record, answer: QueryOutcome) -> list[str]:
-    letters, sort = record.head[1], [*record.head, ""][2]
+    letters = record.head[1]
+    sort = [*record.head, ""][2]
     rows = [[_printed(value, letter) for value, letter in zip(row, letters, strict=False)] for row in answer.rows]
     values = [value for row in (sorted(rows) if sort == "rowsort" else rows) for value in row]
     return sorted(values) if sort == "valuesort" else values

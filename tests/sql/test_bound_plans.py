@@ -24,7 +24,8 @@ _STRINGS = (
 
 
 def document(rng: random.Random, depth: int) -> str:
-    kind, items = rng.randrange(4 if depth else 2), range(rng.randrange(4))
+    kind = rng.randrange(4 if depth else 2)
+    items = range(rng.randrange(4))
     if kind < 2:
         return f'"{rng.choice(_STRINGS)}"' if kind else rng.choice(_SCALARS)
     if kind == 2:
@@ -132,7 +133,8 @@ def test_an_insert_of_unnested_arrays_gets_postgresqls_answer(databases):
 
 def test_unnested_documents_are_stored_as_postgresql_prints_them(databases):
     databases.run("CREATE TABLE t (id SERIAL PRIMARY KEY, j JSONB)")
-    sql, documents = "INSERT INTO t (j) SELECT * FROM unnest($1::jsonb[])", [{"bb": 1, "c": [2]}, None, "a", [1, [2]]]
+    sql = "INSERT INTO t (j) SELECT * FROM unnest($1::jsonb[])"
+    documents = [{"bb": 1, "c": [2]}, None, "a", [1, [2]]]
     databases.ours.execute(sql, [documents])
     rows = databases.ours.query("SELECT j::text FROM t ORDER BY id").rows
     assert rows == [['{"c": [2], "bb": 1}'], [None], ['"a"'], ["[1, [2]]"]]

@@ -97,7 +97,8 @@ def test_a_trigger_prevents_write_skew(bank):
         with suppress(StoreError):
             txn.rollback()
 
-    first, second = bank.client.transaction(), bank.client.transaction()
+    first = bank.client.transaction()
+    second = bank.client.transaction()
     first.begin()
     second.begin()
     first.execute("UPDATE accounts SET balance = 0 WHERE id = 1")

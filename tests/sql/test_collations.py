@@ -56,7 +56,8 @@ def test_an_equality_uses_the_index_under_every_collation(users):
 
 @pytest.mark.long
 def test_extensions_and_their_keys_survive_a_restore_and_serve_the_past(users, tmp_path):
-    archive, query = back_up(users.client, tmp_path), "SELECT * FROM users WHERE email = 'ada@X'"
+    archive = back_up(users.client, tmp_path)
+    query = "SELECT * FROM users WHERE email = 'ada@X'"
     before = users.execute("SELECT clock_timestamp()").rows[0][0]
     users.clear()
     assert list(map(list, users.client.query(query, as_of=before))) == [ADA]
@@ -148,7 +149,8 @@ def test_a_node_with_another_icu_computes_no_keys_of_an_index():
 def test_a_node_that_lacks_an_extension_says_so_and_serves_the_rest():
     schema = embedded_postgres.Schema("CREATE EXTENSION fuzzystrmatch", "CREATE TABLE t (a TEXT DEFAULT soundex('a'))")
     entry = schema.table("fuzzystrmatch (extension)")
-    script, version = entry.script.replace("fuzzystrmatch", "absent"), schema.engine.catalog_version + 1
+    script = entry.script.replace("fuzzystrmatch", "absent")
+    version = schema.engine.catalog_version + 1
     absent = replace(entry, short_name="absent", sql_name="absent", script=script, version=version)
     schema.changes = [Change(version, (absent,))]
     schema.define_in(schema.engine)

@@ -74,5 +74,6 @@ def test_the_limit_on_row_locks_is_as_documented():
         bound = schema.bind(f"DELETE FROM t WHERE b = 1 AND a IN ({', '.join(map(str, range(count)))})")
         return sum(len(fragment.locks) for fragment in bound.fragments.values())
 
-    schema, limit = Schema(TABLE), documented_number(r"locks those rows \(up to ([\d,]+)")
+    schema = Schema(TABLE)
+    limit = documented_number(r"locks those rows \(up to ([\d,]+)")
     assert locks(limit) > limit > locks(limit + 1)

@@ -48,7 +48,8 @@ _UNITS = ("second", "minute", "hour", "day", "month", "DAY")
 
 def differences(databases, exprs):
     """Compares the forms that the shards run. Each is an expression over `{}`, and the types of its arguments."""
-    found, pushdown = [], 0
+    found = []
+    pushdown = 0
     for expr, arg_types in exprs:
         sql = "SELECT " + expr.format(*(f"${at}::{type}" for at, type in enumerate(arg_types, 1)))
         nulls = [None] * len(arg_types)

@@ -39,7 +39,8 @@ def merged(count: int, from_json: bool) -> Any:
 
 
 def test_a_large_result_is_written_as_the_api_shows_it() -> None:
-    plain, text = merged(1_000, from_json=False), merged(1_000, from_json=True)
+    plain = merged(1_000, from_json=False)
+    text = merged(1_000, from_json=True)
     assert not plain.json
     assert len(text.json) > LARGE_BYTES
     assert not text.rows

@@ -30,7 +30,8 @@ def bytewise(row: tuple[object, ...]) -> tuple[object, ...]:
 @example((0, "", False, -0.0, b"", "0" * 8 + "-0000-0000-0000-" + "0" * 12, 0, ""),
          (0, "", False, 0.0, b"", "0" * 8 + "-0000-0000-0000-" + "0" * 12, 0, ""))  # fmt: skip
 def test_keys_compare_as_their_rows_do_and_differ_when_they_differ(one, other):
-    first, second = keys.encode(TYPES, one), keys.encode(TYPES, other)
+    first = keys.encode(TYPES, one)
+    second = keys.encode(TYPES, other)
     assert (first < second) == (bytewise(one) < bytewise(other))
     assert (first == second) == (one == other)
 
@@ -55,7 +56,8 @@ FEW = st.tuples(
 @given(FEW, FEW, st.integers(1, 3), st.integers(1, 3))
 def test_a_lock_node_is_an_ancestor_exactly_if_its_bytes_are_a_prefix(one, other, width, other_width):
     types = (TEXT, BYTEA, INT)
-    above, below = keys.encode(types[:width], one[:width]), keys.encode(types[:other_width], other[:other_width])
+    above = keys.encode(types[:width], one[:width])
+    below = keys.encode(types[:other_width], other[:other_width])
     assert below.startswith(above) == (other[:other_width][:width] == one[:width])
     assert (above == below) == (one[:width] == other[:other_width])
 

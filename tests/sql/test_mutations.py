@@ -52,7 +52,8 @@ MALFORMED = re.compile(r"^\s*(--|$)|\$\d")
 @pytest.mark.fuzz
 @pytest.mark.parametrize(("shared", "offset"), [("event loop", 1), ("workers", 2)], indirect=["shared"])
 def test_a_mutated_statement_is_answered_or_rejected_as_by_postgresql(with_table, seed, offset):
-    rng, found = random.Random(seed + offset), []
+    rng = random.Random(seed + offset)
+    found = []
     generator = Generator(rng)
     for _ in range(COMPARED):
         sql = mutated(rng, rng.choice([rng.choice(TRAPS), generator.select(), generator.write()]))
@@ -62,7 +63,8 @@ def test_a_mutated_statement_is_answered_or_rejected_as_by_postgresql(with_table
         if theirs.error == "42P02" and ours.error[:2] == "22":  # of two faults, either may be reported, if it is real
             theirs = answers(with_table, re.sub(r"\$\d+", "NULL", sql))[0]
         if UNCERTAIN.search(sql):
-            theirs, ours = theirs._replace(rows=[]), ours._replace(rows=[])
+            theirs = theirs._replace(rows=[])
+            ours = ours._replace(rows=[])
         if diff := mismatch(sql, theirs, ours, is_ordered=False):
             found.append(sql + diff)
     assert not found, "\n".join(found)

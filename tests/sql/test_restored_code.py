@@ -90,7 +90,8 @@ def test_a_table_with_an_index_on_its_row_gets_no_other_name(client, tmp_path):
 
 @pytest.mark.long
 def test_an_older_table_with_a_reserved_name_is_no_database(caplog):
-    table, saved = replace(SYSTEM_TABLE, name="@/x"), SchemaObject(9, "@/x", "table", 9, '"@/x"', "", [], [])
+    table = replace(SYSTEM_TABLE, name="@/x")
+    saved = SchemaObject(9, "@/x", "table", 9, '"@/x"', "", [], [])
     assert find_database({table.name: table}.get, "x") is None
     assert (all_databases([table]), by_database([saved])) == (all_databases([]), by_database([]))
     assert selected_ids([saved], "", "") == set()

@@ -90,7 +90,8 @@ def test_lists_of_full_keys_lock_every_key(ledger):
 
 @pytest.mark.parametrize("rest", ["", "AND account > 3", "AND note IS NULL", "AND (account = 5 OR account = 6)"])
 def test_a_key_prefix_is_locked_on_every_shard_that_may_hold_it(ledger, rest):
-    read, written = [("IS", b""), ("S", key(7))], [("IX", b""), ("SIX", key(7))]
+    read = [("IS", b""), ("S", key(7))]
+    written = [("IX", b""), ("SIX", key(7))]
     assert locks(ledger, f"SELECT * FROM ledger WHERE number = 7 {rest}") == dict.fromkeys((1, 2, 3), read)
     assert locks(ledger, f"DELETE FROM ledger WHERE number = 7 {rest}") == dict.fromkeys((1, 2, 3), written)
 
@@ -132,7 +133,8 @@ def test_an_update_of_key_columns_locks_the_common_prefix_of_the_old_and_new_key
 
 
 def test_too_many_keys_escalate_to_a_coarser_lock(ledger):
-    many, few = ", ".join(map(str, range(MAX_LOCKED_KEYS + 1))), ", ".join(map(str, range(MAX_LOCKED_KEYS)))
+    many = ", ".join(map(str, range(MAX_LOCKED_KEYS + 1)))
+    few = ", ".join(map(str, range(MAX_LOCKED_KEYS)))
     assert locks(ledger, f"SELECT * FROM ledger WHERE number = 7 AND account IN ({many})") == {
         n: [("IS", b""), ("S", key(7))] for n in (1, 2, 3)
     }
@@ -144,7 +146,8 @@ def test_too_many_keys_escalate_to_a_coarser_lock(ledger):
 
 
 def test_too_many_key_combinations_escalate_to_a_coarser_lock(ledger):
-    few, many = ", ".join(map(str, range(10))), ", ".join(map(str, range(MAX_KEY_COMBINATIONS // 10 + 1)))
+    few = ", ".join(map(str, range(10)))
+    many = ", ".join(map(str, range(MAX_KEY_COMBINATIONS // 10 + 1)))
     found = locks(ledger, f"DELETE FROM ledger WHERE account IN ({few}) AND number IN ({few})")
     assert sum(mode == "X" for modes in found.values() for mode, _ in modes) == 100
     found = locks(ledger, f"DELETE FROM ledger WHERE account IN ({few}) AND number IN ({many})")
@@ -189,7 +192,8 @@ def test_creating_a_table_reaches_the_catalog_and_every_shard(ledger):
     assert (1, b"", "X") in [(lock.table, lock.key, lock.mode) for part in parts.pop("s0") for lock in part.locks]
     for (part,) in parts.values():
         assert {entry.name for entry in part.ddl.put} == {"more", "more_pkey"}
-        entries, names = [(entry.id, "X") for entry in part.ddl.put], [(1, "IX"), (1, "X"), (1, "X")]
+        entries = [(entry.id, "X") for entry in part.ddl.put]
+        names = [(1, "IX"), (1, "X"), (1, "X")]
         namespace = [(1, "S")]  # keeps the database from being dropped
         assert [(lock.table, lock.mode) for lock in part.locks] == entries + names + namespace
 
@@ -223,7 +227,8 @@ def test_snapshot_look_ups_by_key_search_both_tables_by_their_keys(sql):
 
 
 def test_the_cache_keeps_a_few_plans_until_their_tables_change():
-    schema, cache = Schema(LEDGER), PlanCache(size=2)
+    schema = Schema(LEDGER)
+    cache = PlanCache(size=2)
 
     def cached(sql):
         catalog = SimpleNamespace(version=schema.engine.catalog_version, table=schema.engine.table_named)

@@ -234,7 +234,8 @@ def test_literals_beside_parameters_are_replaced_once_they_have_changed(pair: Da
 @pytest.mark.parametrize("times", [TimeSettings("Europe/Berlin"), TimeSettings(interval_style="sql_standard")])
 def test_an_interval_follows_the_settings_of_the_session(pair: DatabasePair, times: TimeSettings) -> None:
     pair.run("UPDATE t SET at = '2024-10-27 00:30:00+00' WHERE id = 7")  # Berlin's clocks show this time twice
-    connection, before = pair.theirs.connection, misses(pair)
+    connection = pair.theirs.connection
+    before = misses(pair)
     with connection.transaction():
         connection.execute(f"SET LOCAL TimeZone = '{times.zone or 'UTC'}'")
         connection.execute(f"SET LOCAL IntervalStyle = {times.interval_style or 'postgres'}")
@@ -291,14 +292,17 @@ def rolled_back(pair: DatabasePair, sql: str) -> tuple[Any, ...]:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("shared", ["event loop"], indirect=True)
 def test_a_template_answers_as_the_statements_own_plan_does(with_table: DatabasePair, seed: int) -> None:
-    rng, known, hits = random.Random(seed), dict[str, list[str]](), 0
+    rng = random.Random(seed)
+    known = dict[str, list[str]]()
+    hits = 0
     generator = Generator(rng)
     for number in range(ROUNDS):
         sql = generator.select() if rng.random() < 0.5 else generator.write()
         sql = gathered(sql) if number % 4 == 0 else sql
         rolled_back(with_table, sql)
         for other in sorted({with_other_literals(sql, rng, known) for _ in range(3)} - {sql}):
-            before, answer = misses(with_table), rolled_back(with_table, other)
+            before = misses(with_table)
+            answer = rolled_back(with_table, other)
             if misses(with_table) == before:
                 hits += 1
                 assert answer == rolled_back(with_table, f"{other} -- new{hits}"), f"{other} after {sql}"

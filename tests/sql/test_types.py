@@ -187,7 +187,8 @@ DECIMALS = st.decimals(allow_nan=False, allow_infinity=False, min_value=-(10**20
 
 @given(DECIMALS, DECIMALS)
 def test_numerics_compare_and_add_by_value(left, right):
-    one, other = f"{left:f}", f"{right:f}"
+    one = f"{left:f}"
+    other = f"{right:f}"
     assert numerics.compare(one, other) == (left > right) - (left < right)
     total = numerics.SCALARS["pg_numeric_add"][1](one, other)
     assert Fraction(total) == Fraction(left) + Fraction(right)
@@ -223,6 +224,7 @@ def test_merging_does_not_modify_the_rows_of_the_shards():
     """The shard's record may keep the rows, and they may be merged again."""
     bound = Schema(TABLE).bind("SELECT d, z FROM v WHERE id = 1")
     rows = {1: ShardRows([["NaN", 7]], 1)}
-    first, second = merge(bound, rows), merge(bound, rows)
+    first = merge(bound, rows)
+    second = merge(bound, rows)
     assert repr(first) == repr(second)
     assert rows == {1: ShardRows([["NaN", 7]], 1)}

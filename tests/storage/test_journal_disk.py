@@ -122,7 +122,8 @@ batches = st.lists(st.lists(st.binary(max_size=200), min_size=1, max_size=5), mi
 def test_a_crash_keeps_all_durable_records_and_invents_none(
     runs: list[tuple[list[list[bytes]], float]], last: list[list[bytes]]
 ) -> None:
-    disk, expected = FakeDisk(), []
+    disk = FakeDisk()
+    expected = []
     for durable_batches, fraction in runs:
         run = JournalRunner(disk)
         assert run.replayed == expected
@@ -230,7 +231,8 @@ def test_damage_before_the_last_batch_never_goes_unnoticed(appended: list[list[b
 
 def fill_disk(run: JournalRunner, number: int, part: int, *records: bytes) -> None:
     """Submits records while each write fails with errno `number` after `part` bytes. Returns after a failure."""
-    write, has_failed = run.disk.write, threading.Event()
+    write = run.disk.write
+    has_failed = threading.Event()
 
     def fail(fd: int, data: bytes, offset: int) -> None:
         write(fd, data[:part], offset)

@@ -65,7 +65,8 @@ def test_a_definition_takes_a_few_statements_however_many_tables_there_are(engin
 
 
 def test_a_worker_follows_a_change_without_reading_the_other_definitions(tmp_path: Path) -> None:
-    engine, count = SqliteEngine(tmp_path / "s0.db"), 300
+    engine = SqliteEngine(tmp_path / "s0.db")
+    count = 300
     for id in range(FIRST, FIRST + count):
         define(engine, CreateTable(msgspec.structs.replace(notes(id), script="x" * 2_000)), id)
     view = StoreView(tmp_path / "s0.db")

@@ -306,7 +306,9 @@ def test_consecutive_evaluations_change_nothing_and_see_applies_between_them(tmp
 
 
 def test_evaluations_write_nothing_however_many_pages_they_change(tmp_path: Path) -> None:
-    accounts, page = range(1, 1_501), "x" * 3_000  # more pages than the cache holds
+    # more pages than the cache holds
+    accounts = range(1, 1_501)
+    page = "x" * 3_000
     engine = with_accounts(SqliteEngine(tmp_path / "s1.db"))
     apply(engine, [Image(2, None, 0, [account, 100, page]) for account in accounts], 20)
     assert engine.sync() == engine.applied

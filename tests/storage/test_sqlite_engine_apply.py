@@ -41,7 +41,8 @@ def engine() -> Iterator[SqliteEngine]:
 
 def stop_reason(engine: SqliteEngine, *images: Image, at: int = 20) -> str:
     """Returns the message of ReplicaStopped, and checks that nothing can be committed and nothing has changed."""
-    rows, past = rows_now(engine), history(engine)
+    rows = rows_now(engine)
+    past = history(engine)
     engine.begin()
     with pytest.raises(ReplicaStopped) as stopped:
         engine.install(images, at)

@@ -110,7 +110,8 @@ def check_history(engine: SqliteEngine) -> None:
 def test_every_snapshot_is_what_the_model_was_at_that_time(
     history_of_steps: list[list[Step]], data: st.DataObject
 ) -> None:
-    leader, follower = with_accounts(SqliteEngine(None)), with_accounts(SqliteEngine(None))
+    leader = with_accounts(SqliteEngine(None))
+    follower = with_accounts(SqliteEngine(None))
     versions: list[tuple[int, Accounts]] = [(0, {})]
     ts = 10
     for transaction in history_of_steps:

@@ -36,7 +36,8 @@ class EngineAndView:
         return [self.schema.bind(sql, number=number).fragments[1] for number, sql in enumerate(statements)]
 
     def evaluate(self, fragments: list[Fragment], pending: list[Image]) -> Evaluation:
-        expected, actual = self.engine.evaluate(fragments, pending), self.view.evaluate(fragments, pending)
+        expected = self.engine.evaluate(fragments, pending)
+        actual = self.view.evaluate(fragments, pending)
         assert summary(actual) == summary(expected), [fragment.sql for fragment in fragments]
         return expected
 
@@ -136,7 +137,8 @@ def test_the_view_sees_later_commits_of_the_store(tmp_path: Path) -> None:
 
 def test_a_search_with_a_limit_stops_early_although_the_table_has_earlier_images(tmp_path: Path) -> None:
     engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), *[(account, 1) for account in range(20_000)])
-    view, hundreds_of_steps = StoreView(tmp_path / "s1.db"), []
+    view = StoreView(tmp_path / "s1.db")
+    hundreds_of_steps = []
     pending = engine.evaluate([writes("DELETE FROM t2_1 WHERE id < 400 AND id % 2")]).images
     view._connection.db.set_progress_handler(lambda: bool(hundreds_of_steps.append(1)), 100)
     page = reads("SELECT max(id), sum(balance) FROM (SELECT * FROM t2_1 WHERE id > ?1 ORDER BY id LIMIT 500)", 0)
@@ -148,7 +150,8 @@ def test_a_search_with_a_limit_stops_early_although_the_table_has_earlier_images
 
 def test_the_view_hides_spills_from_snapshots_only(tmp_path: Path) -> None:
     engine = with_accounts(SqliteEngine(tmp_path / "s1.db"), (1, 100))
-    view, query = StoreView(tmp_path / "s1.db"), reads("SELECT balance FROM t2_1", snapshot_sql=ROWS_AT)
+    view = StoreView(tmp_path / "s1.db")
+    query = reads("SELECT balance FROM t2_1", snapshot_sql=ROWS_AT)
     assert view.read(query, 30).rows == [[1, 100, None]]
     engine.begin()
     engine.spill(b"txn", 1, [Image(2, [1], 10, [1, 5, None])], 20)

@@ -41,7 +41,8 @@ STEPS = (
 )  # fmt: skip
 COMMANDS = {"PREPARE": "PREPARE TRANSACTION", "COMMIT": "COMMIT PREPARED"}
 DATABASES = ("left", "right")
-ACCOUNTS, BALANCE = 2000, 1000
+ACCOUNTS = 2000
+BALANCE = 1000
 WITH_STORE = "store-"  # the id prefix of moves in which the store takes part
 PAUSE_S = 0.2  # after an error
 STALL_S = 3.5
@@ -139,7 +140,8 @@ def work(options: dict[str, Any], seed: int, should_stop: Callable[[], bool]) ->
     from txstore.atomic import distributed_atomic
     from txstore.errors import DID_NOT_HAPPEN, StoreError
 
-    rng, faults = random.Random(seed), random.Random(seed + 1)
+    rng = random.Random(seed)
+    faults = random.Random(seed + 1)
 
     def should_crash(step: str) -> bool:
         if faults.random() < options.get("stall_rate", 0.0):
@@ -172,7 +174,9 @@ def supervise(processes: int, kills: int, options: dict[str, Any]) -> None:
     connections.all()  # imports the PostgreSQL backend
     context = multiprocessing.get_context("fork")
     stopping = context.RawValue("b", 0)  # it has no lock, because a dying process could keep one
-    supervisor_pid, started, died = os.getpid(), 0, 0
+    supervisor_pid = os.getpid()
+    started = 0
+    died = 0
     running: list[Any] = []
 
     def should_stop() -> bool:

@@ -16,7 +16,11 @@ from typing import NamedTuple
 from monitoring.selfcheck.bank import Transfer as Entry
 from monitoring.selfcheck.bank import wrong_balances
 
-COMMITTED, REFUSED, UNKNOWN, ABORTED, NO_TXN_ID = "committed", "refused", "unknown", "aborted", "unnamed"
+COMMITTED = "committed"
+REFUSED = "refused"
+UNKNOWN = "unknown"
+ABORTED = "aborted"
+NO_TXN_ID = "unnamed"
 
 
 class Transfer(NamedTuple):

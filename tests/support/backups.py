@@ -12,7 +12,8 @@ from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.restore import Restored, restore
 from txstore.server.backups.targets import Target, TargetFinder
 
-JOBS, END = ParallelJobs(concurrency=1), Target()
+JOBS = ParallelJobs(concurrency=1)
+END = Target()
 
 
 def back_up(client: Cluster, folder: Path) -> Archive:

@@ -14,7 +14,9 @@ from nodes.sql.shard_map import ShardMap
 from txstore.client import Cluster
 from txstore.protocol.requests import Request, Statement
 
-ACCOUNTS, START_BALANCE, MAX_AMOUNT = 300, 1000, 5
+ACCOUNTS = 300
+START_BALANCE = 1000
+MAX_AMOUNT = 5
 IDS_PER_CLIENT = 1_000_000_000
 TABLES = (*tables(), "CREATE TABLE counters (id INT PRIMARY KEY, value BIGINT NOT NULL)")
 INCREMENT = "UPDATE counters SET value = value + 1 WHERE id = $1 RETURNING value"
@@ -63,7 +65,9 @@ class TransferGenerator:
     """
 
     def __init__(self, client: int, shards: int, rng: Random) -> None:
-        self.next_id, self.shards, self.rng = client * IDS_PER_CLIENT, shards, rng
+        self.next_id = client * IDS_PER_CLIENT
+        self.shards = shards
+        self.rng = rng
 
     def draw(self) -> tuple[int, int, int, int, tuple[int, ...]]:
         """Returns (number, source, target, amount, the three shards)."""

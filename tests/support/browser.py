@@ -23,7 +23,8 @@ ARGUMENTS = [
 MAX_HEIGHT_PX = 6_000
 SCREENSHOTS = ROOT / "screenshots"
 LOCAL_SCHEMES = ("data:", "blob:", "about:")
-WIDTHS, THEMES = (1440, 390), ("light", "dark")
+WIDTHS = (1440, 390)
+THEMES = ("light", "dark")
 TOGGLE_THEME = """() => {
     document.documentElement.classList.toggle('dark');
     document.getAnimations().filter(each => each instanceof CSSTransition).forEach(each => each.finish());
@@ -42,7 +43,8 @@ class Window:
     """Opens the web server at `address` in a window of `width` x 900, with the theme "light" or "dark"."""
 
     def __init__(self, browser: Browser, address: str, width: int, theme: str, scheme: str = "http") -> None:
-        self.width, self.theme = width, theme
+        self.width = width
+        self.theme = theme
         self.errors: list[str] = []
         self.external_urls: list[str] = []
         self._origin = f"{scheme}://{address}"

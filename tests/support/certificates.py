@@ -7,7 +7,8 @@ from functools import cache
 from txstore.protocol.credentials import CLIENT, FILES, Bundle
 from txstore.server.config.authority import Authority, Subject, to_text
 
-AUTHORITY, OTHER_AUTHORITY = Authority.generate(), Authority.generate()
+AUTHORITY = Authority.generate()
+OTHER_AUTHORITY = Authority.generate()
 SECRETS = {role: AUTHORITY.issue(Subject(role)).encode() for role in FILES}
 SECRET = SECRETS[CLIENT]
 FOREIGN_SECRET = OTHER_AUTHORITY.issue(Subject(CLIENT)).encode()

@@ -105,8 +105,12 @@ class LocalCluster:
         wrapper: Sequence[str] = (),
         constants: Mapping[str, int] | None = None,
     ) -> None:
-        self.directory, self.shards, self.replicas = directory, shards, replicas
-        self.restart_s, self.code, self.wrapper = restart_s, code, tuple(wrapper)
+        self.directory = directory
+        self.shards = shards
+        self.replicas = replicas
+        self.restart_s = restart_s
+        self.code = code
+        self.wrapper = tuple(wrapper)
         self.node_ids = list(range(1, nodes + 1))
         self.addresses = dict(zip(self.node_ids, (f"{HOST}:{port}" for port in free_ports(nodes)), strict=True))
         data_dir = DataDir(directory)
@@ -123,7 +127,8 @@ class LocalCluster:
         self._signalled: set[int] = set()
         self._removed: set[int] = set()
         self._lock = threading.RLock()
-        self._stopping, self._stopped = threading.Event(), threading.Event()
+        self._stopping = threading.Event()
+        self._stopped = threading.Event()
         self._watcher = threading.Thread(target=self._watch, name="restarts", daemon=True)
         logs.show_on_failure(directory, lambda: not self._stopped.is_set())
 

@@ -38,7 +38,8 @@ server.supervise(0)
 def start() -> None:
     """Starts the server at the first call. It ends with this process, even if that is killed. Processes that are forked
     before the first task share it."""
-    pipe, root = subprocess.PIPE, Path(nodes.__file__).parents[1]
+    pipe = subprocess.PIPE
+    root = Path(nodes.__file__).parents[1]
     child = subprocess.Popen([sys.executable, "-c", _SUPERVISOR], cwd=root, stdin=pipe, stdout=pipe, process_group=0)
     atexit.register(child.communicate)
     assert child.stdout is not None, "it is a pipe"

@@ -26,7 +26,8 @@ def local_cluster(
 
     The next file of the folder gets the same nodes, unless a test has disturbed them or has failed.
     """
-    folder, failures = request.node.parent, request.session.testsfailed
+    folder = request.node.parent
+    failures = request.session.testsfailed
     if _SHARED not in folder.stash:
         stack = ExitStack()
         started = running_cluster(tmp_path_factory.mktemp("cluster"), shards=shard_count)

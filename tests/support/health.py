@@ -29,7 +29,9 @@ class HealthObserver:
     """Observes a running `up` through REST, the admin and its database."""
 
     def __init__(self, data_dir: DataDir, address: str, receiver: WebhookReceiver, broker: dict[str, str]) -> None:
-        self.data_dir, self.receiver, self.broker = data_dir, receiver, broker
+        self.data_dir = data_dir
+        self.receiver = receiver
+        self.broker = broker
         self.api = ApiClient(address, data_dir.api_token())
         self.admin = AdminClient(address)
         self.admin.log_in(data_dir.admin_password())

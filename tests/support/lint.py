@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-MAX_FUNCTION_LINES = 50
+VAGUE_NAMES = ("each", "found")  # a variable is named for what it holds
 
 # The markers are split in two, so that this file passes its own check.
 UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|XX" + r"X|HACK)\b")
@@ -25,6 +25,12 @@ def source_files() -> list[Path]:
     """Returns every Python file of the project."""
     folders = ("nodes", "txstore", "monitoring", "tests", "benchmarks", "docs")
     return [ROOT / "manage.py", *sorted(path for folder in folders for path in (ROOT / folder).rglob("*.py"))]
+
+
+def product_files() -> list[Path]:
+    """Returns the hand-written Python files of what users install."""
+    paths = (path for folder in ("nodes", "txstore", "monitoring") for path in (ROOT / folder).rglob("*.py"))
+    return sorted(path for path in paths if "migrations" not in path.parts)
 
 
 def text_files() -> list[Path]:
@@ -46,14 +52,36 @@ def is_within(module: str, package: str) -> bool:
     return module == package or module.startswith(f"{package}.")
 
 
-def long_functions(text: str) -> list[str]:
+def tuple_assignments(text: str) -> list[str]:
+    """Reports `a, b = x, y`, unless the values read the targets, as in a swap."""
     complaints = []
     for node in ast.walk(ast.parse(text)):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = (node.end_lineno or node.lineno) - node.lineno + 1
-            if lines > MAX_FUNCTION_LINES:
-                complaints.append(f"{node.name} has {lines} lines, at most {MAX_FUNCTION_LINES}")
+        match node:
+            case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)):
+                read = [{ast.unparse(part) for part in ast.walk(value)} for value in values]
+                if not all(read_by_value & {*map(ast.unparse, targets)} for read_by_value in read):
+                    complaints.append(f"line {node.lineno}: give each assignment a line")
     return complaints
+
+
+def vague_names(text: str) -> list[str]:
+    """Reports variables and parameters whose names say nothing."""
+    complaints = []
+    for node in ast.walk(ast.parse(text)):
+        match node:
+            case ast.Name(name, ast.Store()) | ast.arg(name) if name in VAGUE_NAMES:
+                complaints.append(f"line {node.lineno}: name `{name}` for what it holds")
+    return complaints
+
+
+def undescribed_classes(text: str) -> list[str]:
+    """Reports classes at the top of a module that have no docstring, or one that begins with a field."""
+    classes = (node for node in ast.parse(text).body if isinstance(node, ast.ClassDef))
+    return [
+        f"line {node.lineno}: the docstring of {node.name} must first say what it is"
+        for node in classes
+        if (ast.get_docstring(node) or "`").startswith("`")
+    ]
 
 
 def imported(text: str, module: str, is_package: bool = False) -> Iterator[str]:

@@ -11,7 +11,8 @@ from txstore.protocol.placement import (
     PlacementView,
 )
 
-MIB, NOW_MS = 1 << 20, 1_700_000_000_000
+MIB = 1 << 20
+NOW_MS = 1_700_000_000_000
 
 
 def placement(nodes: int = 4, shards: int = 3) -> PlacementView:
@@ -19,7 +20,8 @@ def placement(nodes: int = 4, shards: int = 3) -> PlacementView:
     groups = [GroupPlacement("s0", (1, 2, 3), tuple(range(4, nodes + 1)), 1, MIB, 0, unavailable=(3,))]
     for at in range(shards):
         voters = tuple((at + step) % nodes + 1 for step in range(3))
-        size, slots = (100 + 137 * at % 800) * MIB, (at * 1024 // shards, (at + 1) * 1024 // shards - 1)
+        size = (100 + 137 * at % 800) * MIB
+        slots = (at * 1024 // shards, (at + 1) * 1024 // shards - 1)
         learners, load = ((), 53 * at % 400) if at else ((4,), 1_500)
         leader = next(node for node in voters if node != 3)
         down = (3,) if 3 in voters else ()
@@ -35,7 +37,8 @@ def placement(nodes: int = 4, shards: int = 3) -> PlacementView:
 
 
 def _node(node: int, shards: list[GroupPlacement]) -> NodePlacement:
-    host, held = (node + 1) // 2, [each for each in shards if node in each.voters]
+    host = (node + 1) // 2
+    held = [each for each in shards if node in each.voters]
     counts = sum(each.used_bytes for each in held), len(held), sum(each.leader == node for each in held)
     state, down_ms = ("down", 30_000) if node == 3 else ("up", 0)
     return NodePlacement(node, f"db{host:02}", f"eu-{host % 3}", state, 50_000 * MIB, *counts, down_ms)

@@ -37,7 +37,8 @@ class PostgresServer:
     """One server with data of its own; `settings` are `name=value`. `address` is its connection string."""
 
     def __init__(self, *settings: str) -> None:
-        self.directory, port = Path(tempfile.mkdtemp(prefix="txstore-postgres-")), free_ports(1)[0]
+        self.directory = Path(tempfile.mkdtemp(prefix="txstore-postgres-"))
+        port = free_ports(1)[0]
         if os.geteuid() == 0:
             os.chown(self.directory, NOBODY.pw_uid, NOBODY.pw_gid)
         self.address = f"host=127.0.0.1 port={port} user=postgres dbname=postgres"

@@ -19,10 +19,8 @@ class _ReferenceServer(PostgresServer):
 
     @contextmanager
     def running(self, settings: tuple[str, ...], locale: str) -> Iterator[subprocess.Popen[str]]:
-        data, options = (
-            self.socket_dir / "data",
-            [f"--{each}" for each in (*SETTINGS, *settings, f"unix_socket_directories={self.socket_dir}")],
-        )
+        data = self.socket_dir / "data"
+        options = [f"--{each}" for each in (*SETTINGS, *settings, f"unix_socket_directories={self.socket_dir}")]
         with self._locked_directory():
             self._run_to_completion(
                 "initdb", "-D", data, "-U", "postgres", "-A", "trust", "-N", f"--locale={locale}", "--encoding=UTF8"

@@ -33,7 +33,8 @@ class ApiClient:
     """Sends each request to `address` over a new connection, so threads may share it."""
 
     def __init__(self, address: str, token: str) -> None:
-        self.address, self.token = address, token
+        self.address = address
+        self.token = token
 
     def request(self, method: str, path: str, body: bytes | None = None, **headers: str) -> ApiResponse:
         """Sends a raw request. `headers` can override the token and the content type, or omit them with ""."""

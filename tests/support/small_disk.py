@@ -23,7 +23,8 @@ def mounted(mount_point: Path, size: str = "300m") -> Iterator[Path]:
 @contextmanager
 def filled(disk: Path, is_greedy: bool = False) -> Iterator[None]:
     """Fills the disk to the last byte. With `is_greedy`, it also takes any space that others free."""
-    filler, stopping = disk / "filler", threading.Event()
+    filler = disk / "filler"
+    stopping = threading.Event()
 
     def fill() -> None:
         """Takes only what is free now. On a slow machine, it would otherwise also get the reserves of the nodes."""

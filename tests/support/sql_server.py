@@ -32,7 +32,8 @@ class SqlServer:
     """`variables` are added to its environment."""
 
     def __init__(self, cluster: LocalCluster, **variables: str) -> None:
-        self.cluster, self.web = cluster, WebServer(cluster)
+        self.cluster = cluster
+        self.web = WebServer(cluster)
         (self.port,) = free_ports(1)
         self.log = cluster.directory / "logs" / f"sql{self.port}"
         self._variables = {"TXSTORE_HOME": str(cluster.directory), "TXSTORE_SQL_PORT": str(self.port), **variables}
@@ -41,10 +42,8 @@ class SqlServer:
     def __enter__(self) -> SqlServer:
         self.web.prepare()
         with self.log.open("ab") as log:
-            command, environment = (
-                [*die_with_parent(), sys.executable, "-m", "txstore.server.pgwire"],
-                os.environ | {"DJANGO_SETTINGS_MODULE": "tests.support.server_settings"} | self._variables,
-            )
+            command = [*die_with_parent(), sys.executable, "-m", "txstore.server.pgwire"]
+            environment = os.environ | {"DJANGO_SETTINGS_MODULE": "tests.support.server_settings"} | self._variables
             self.process = subprocess.Popen(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
         eventually(lambda: self._is_up() or self.process.poll() is not None)
         assert self.process.poll() is None, self.log.read_text()

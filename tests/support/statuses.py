@@ -52,7 +52,8 @@ def group(
     learners: Sequence[int] = (),
 ) -> dict[str, Any]:
     """Returns a group with a replica on each of `nodes`. The `learners` among them do not vote."""
-    lags, stopped = lags or {}, stopped or {}
+    lags = lags or {}
+    stopped = stopped or {}
     replicas = [{"node": each, "lag": lags.get(each, 0), "stopped": stopped.get(each, "")} for each in nodes]
     members = [each for each in nodes if each not in learners]
     return {"group": name, "leader": leader, "members": members, "learners": list(learners), "replicas": replicas}

@@ -18,7 +18,8 @@ class TransferLoad:
     """Moves money until `stop`, and records the numbers of acknowledged and of unknown transfers."""
 
     def __init__(self, client: Cluster, shards: int) -> None:
-        self._client, self._shards = client, shards
+        self._client = client
+        self._shards = shards
         self.committed: set[int] = set()
         self.unknown: set[int] = set()
         self._stopping = threading.Event()

@@ -32,7 +32,9 @@ class FakeConnection:
     """A fake connection that records what is done to it."""
 
     def __init__(self, limiter: ConnectionLimiter, owner: str, is_authenticated: bool = True, held: int = 0) -> None:
-        self.owner, self.is_authenticated, self.held = owner, is_authenticated, held
+        self.owner = owner
+        self.is_authenticated = is_authenticated
+        self.held = held
         self.is_waiting = self.is_ended = self.is_paused = False
         limiter.add(self)
 
@@ -84,10 +86,8 @@ def test_the_owner_with_the_most_connections_loses_the_longest_idle_one(limiter:
 
 
 def test_an_address_that_starts_too_many_requests_is_paused_until_the_next_second(limiter: ConnectionLimiter) -> None:
-    busy, quiet = (
-        FakeConnection(limiter, "192.0.2.1", is_authenticated=False),
-        FakeConnection(limiter, "192.0.2.2", is_authenticated=False),
-    )
+    busy = FakeConnection(limiter, "192.0.2.1", is_authenticated=False)
+    quiet = FakeConnection(limiter, "192.0.2.2", is_authenticated=False)
     logged_in = FakeConnection(limiter, "anna")
     limiter.on_request(quiet)
     for _ in range(ANONYMOUS_PER_SECOND // 2 + 1):
@@ -129,7 +129,8 @@ def test_the_owner_with_the_most_memory_loses_their_largest_connection(limiter: 
 
 
 def test_an_owner_who_sends_too_much_is_paused_until_the_next_second(limiter: ConnectionLimiter) -> None:
-    busy, quiet = FakeConnection(limiter, "anna"), FakeConnection(limiter, "ben")
+    busy = FakeConnection(limiter, "anna")
+    quiet = FakeConnection(limiter, "ben")
     limiter.received(busy, BYTES_PER_SECOND)
     assert not busy.is_paused
     limiter.received(busy, 1)
@@ -219,7 +220,8 @@ def test_an_abandoned_request_is_never_started() -> None:
 
 @given(st.integers(1, 6), st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), max_size=60))
 def test_every_request_is_started_once_and_no_thread_is_lost(threads: int, steps: list[tuple[str, bool]]) -> None:
-    harness, count = QueueHarness(threads), 0
+    harness = QueueHarness(threads)
+    count = 0
     for caller, ends in steps:
         if ends and harness.running:
             harness.end(harness.running[0])
@@ -319,7 +321,8 @@ def test_many_costly_callers_get_no_more_time_than_a_few(callers: int) -> None:
     )
     harness.throttle.observe_lag(2 * TARGET_LAG_S)
     harness.run(30)
-    before, began = sum(harness.used.values()) - harness.used["dora"], harness.now
+    before = sum(harness.used.values()) - harness.used["dora"]
+    began = harness.now
     harness.run(60)
     assert MIN_RATE < (sum(harness.used.values()) - harness.used["dora"] - before) / (harness.now - began) < 0.4
     assert harness.refused["dora"] == 0

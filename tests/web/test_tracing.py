@@ -31,7 +31,9 @@ class FetcherHarness:
     """A fetcher whose nodes give one of `answers` to each lookup, and then fail."""
 
     def __init__(self, *answers: list[TraceStep]) -> None:
-        self.now, self._answers, self._exporter = 0.0, list(answers), InMemorySpanExporter()
+        self.now = 0.0
+        self._answers = list(answers)
+        self._exporter = InMemorySpanExporter()
         provider = TracerProvider(shutdown_on_exit=False)
         provider.add_span_processor(SimpleSpanProcessor(self._exporter))
         self.parent = provider.get_tracer("test").start_span("request")

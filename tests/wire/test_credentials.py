@@ -16,7 +16,8 @@ from txstore.server.config.authority import RENEW_BEFORE, SERVER, Subject
 
 
 def connected(client: bytes = SECRET, node: bytes = SECRETS[NODE]) -> tuple[TlsSession, TlsSession]:
-    dialler, acceptor = TlsSession(bundle(client).dialling), TlsSession(bundle(node).accepting)
+    dialler = TlsSession(bundle(client).dialling)
+    acceptor = TlsSession(bundle(node).accepting)
     while not acceptor.is_established:
         dialler.decrypt(acceptor.output())
         acceptor.decrypt(dialler.output())
@@ -25,7 +26,8 @@ def connected(client: bytes = SECRET, node: bytes = SECRETS[NODE]) -> tuple[TlsS
 
 @pytest.mark.parametrize("piece", [7, 5_000, 1 << 20])
 def test_a_message_arrives_whole_however_its_records_are_cut(piece: int) -> None:
-    (dialler, acceptor), message = connected(), random.Random(0).randbytes(150_000)
+    (dialler, acceptor) = connected()
+    message = random.Random(0).randbytes(150_000)
     sent = dialler.encrypt(message)
     assert message[:20] not in sent
     assert b"".join(acceptor.decrypt(sent[at : at + piece]) for at in range(0, len(sent), piece)) == message
@@ -34,7 +36,8 @@ def test_a_message_arrives_whole_however_its_records_are_cut(piece: int) -> None
 
 def test_a_cut_record_is_noticed_and_a_changed_one_is_refused() -> None:
     dialler, acceptor = connected()
-    first, second = dialler.encrypt(b"one"), dialler.encrypt(b"two")
+    first = dialler.encrypt(b"one")
+    second = dialler.encrypt(b"two")
     assert len(first) == 3 + RECORD_OVERHEAD_BYTES
     assert (acceptor.decrypt(first + second[:-1]), acceptor.has_partial_record) == (b"one", True)
     with pytest.raises(ssl.SSLError):
@@ -69,7 +72,8 @@ def test_a_plain_secret_and_a_wrong_key_are_refused_without_being_quoted() -> No
 
 
 def test_a_certificate_is_renewed_only_when_it_is_due() -> None:
-    subject, day = Subject(SERVER, hosts=["db1", "10.0.0.1"]), timedelta(days=1)
+    subject = Subject(SERVER, hosts=["db1", "10.0.0.1"])
+    day = timedelta(days=1)
     current = AUTHORITY.issue(subject, RENEW_BEFORE + day)
     assert AUTHORITY.refresh(subject, current) == current
     for due in (

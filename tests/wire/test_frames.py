@@ -21,11 +21,14 @@ def test_several_frames_in_one_piece_come_in_order() -> None:
 @given(st.lists(st.binary(max_size=40), max_size=10), st.lists(st.integers(1, 30), min_size=1, max_size=40))
 def test_the_pieces_of_the_stream_do_not_matter(bodies: list[bytes], sizes: list[int]) -> None:
     stream = b"".join(encode_frame(body) for body in bodies)
-    decoder, found, step = FrameDecoder(40), [], 0
+    decoder = FrameDecoder(40)
+    found = []
+    step = 0
     while stream:
         size = sizes[step % len(sizes)]
         found += list(decoder.feed(stream[:size]))
-        stream, step = stream[size:], step + 1
+        stream = stream[size:]
+        step = step + 1
     assert found == bodies
 
 
@@ -45,7 +48,8 @@ def test_the_limit_may_change_between_two_frames_of_one_piece() -> None:
 
 
 def test_a_long_frame_in_small_pieces_is_joined_once() -> None:
-    decoder, body = FrameDecoder(64 << 20), bytes(8 << 20)
+    decoder = FrameDecoder(64 << 20)
+    body = bytes(8 << 20)
     stream = encode_frame(body)
     found = [one for at in range(0, len(stream), 1 << 12) for one in decoder.feed(stream[at : at + (1 << 12)])]
     assert found == [body]

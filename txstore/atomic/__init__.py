@@ -31,7 +31,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 RETRY_TIMEOUT_S = 10.0  # no retry begins later than this after the first attempt
-PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
+PAUSE_S = 0.02
+MAX_PAUSE_S = 1.0
 RETRYABLE_SQLSTATES = ("40001", "40P01")  # serialization failure, deadlock
 
 
@@ -117,7 +118,9 @@ def retrying_atomic(using: str | Callable[P, T] = DEFAULT_DB_ALIAS) -> Any:
 
 
 def _with_retries(begin: Callable[[RetryState], AbstractContextManager[None]], function: Callable[[], T]) -> T:
-    retry, deadline, pause = RetryState(), time.monotonic() + RETRY_TIMEOUT_S, PAUSE_S
+    retry = RetryState()
+    deadline = time.monotonic() + RETRY_TIMEOUT_S
+    pause = PAUSE_S
     while True:
         retry.is_disconnected = False
         try:

@@ -28,7 +28,8 @@ class BackendBranch:
 
     def __init__(self, alias: str) -> None:
         check_no_transaction(alias, "distributed_atomic")
-        self._alias, self._id = alias, ""
+        self._alias = alias
+        self._id = ""
         self._atomic = ExitStack()
 
     @property

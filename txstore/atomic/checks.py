@@ -16,8 +16,13 @@ from django.db import Error, connections
 from txstore.atomic.databases import is_postgresql
 from txstore.atomic.decisions import GID_PREFIX
 
-WARN, FAIL = "warn", "fail"  # the same states as those of health checks
-MIN_SLOTS, WARN_S, FAIL_S, WARN_XID_AGE_MILLIONS = 25, 60, 600, 10
+# the same states as those of health checks
+WARN = "warn"
+FAIL = "fail"
+MIN_SLOTS = 25
+WARN_S = 60
+FAIL_S = 600
+WARN_XID_AGE_MILLIONS = 10
 HEALTH_QUERY = """SELECT current_setting('max_prepared_transactions')::int, gid, owner::text,
         extract(epoch FROM clock_timestamp() - prepared)::float8, age(transaction)
     FROM (SELECT) AS one LEFT JOIN pg_prepared_xacts ON database = current_database()
@@ -52,7 +57,8 @@ def find_problems(
         yield FAIL, f"{database.name} cannot be reached: {database.reason}"
         return
     if database.slots < slots:
-        state, line = WARN if database.slots else FAIL, "`max_prepared_transactions = 100`"
+        state = WARN if database.slots else FAIL
+        line = "`max_prepared_transactions = 100`"
         message = f"{database.name} allows only {database.slots} prepared transactions"
         yield state, f"{message}: set {line} in its postgresql.conf, and restart it"
     oldest = database.oldest

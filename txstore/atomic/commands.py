@@ -20,7 +20,8 @@ from txstore.atomic.snapshot import LOCK_SHARED
 # Deferred constraints run before the first PREPARE, so that deadlocks.py sees their waits and recovery does not abort
 # a transaction that waits for them.
 CURRENT_XID = "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_current_xact_id_if_assigned()"
-UNDEFINED_OBJECT, OBJECT_BUSY = "42704", "55000"
+UNDEFINED_OBJECT = "42704"
+OBJECT_BUSY = "55000"
 
 _identities = WeakKeyDictionary[Connection[Any], str]()
 
@@ -68,13 +69,17 @@ def _run(connection: Any, sql: str) -> str:
 
 
 class _TextCursor:
-    rowcount, description = -1, None  # execute wrappers may read these
+    # execute wrappers may read these
+    rowcount = -1
+    description = None
 
     def __init__(self, connection: Connection[Any]) -> None:
-        self.connection, self.value = connection, ""
+        self.connection = connection
+        self.value = ""
 
     def execute(self, sql: str) -> None:
-        connection, encoding = self.connection, self.connection.info.encoding
+        connection = self.connection
+        encoding = self.connection.info.encoding
         with connection.lock:
             connection.pgconn.send_query(sql.encode(encoding))
             results = connection.wait(generators.execute(connection.pgconn))

@@ -247,7 +247,8 @@ def two_phase_commit(aliases: Sequence[str], scope: TxnScope, store: StoreBranch
 
 def _prepare(aliases: Sequence[str], store: StoreBranch, branches: list[Branch]) -> None:
     """Adds each branch to `branches` before its PREPARE, so that the caller can roll it back whatever happens."""
-    prefix, user = decisions.prefix(library_cluster()), decisions.user(library_cluster())
+    prefix = decisions.prefix(library_cluster())
+    user = decisions.user(library_cluster())
     for alias in sorted(aliases):  # snapshot.py locks in the same order
         connection = connections[alias]
         branches.append(

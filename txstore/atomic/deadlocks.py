@@ -22,7 +22,8 @@ from txstore.atomic.statements import StatementTracker, active_trackers
 
 logger = logging.getLogger(__name__)
 
-DEADLOCK_TIMEOUT_S, CHECK_INTERVAL_S = 1.0, 0.5
+DEADLOCK_TIMEOUT_S = 1.0
+CHECK_INTERVAL_S = 0.5
 LABEL = r"substring({}.query FROM '/\*txstore:([0-9a-f]+-[0-9a-f]+)\*/')"
 WAITS = f"""SELECT waiter.pid, waiter.query_start::text, {LABEL.format("waiter")},
         blocker.pid, {LABEL.format("blocker")}
@@ -106,7 +107,8 @@ def find_cycle(label: str, waits: Sequence[LockWait]) -> list[LockWait]:
     seen = set[tuple[str, frozenset[str]]]()
     while paths:
         path = paths.popleft()
-        at, aliases = path[-1].blocker, frozenset(wait.alias for wait in path)
+        at = path[-1].blocker
+        aliases = frozenset(wait.alias for wait in path)
         if at == label:
             if len(aliases) > 1:
                 return path  # PostgreSQL itself ends a cycle within one database

@@ -35,7 +35,8 @@ GID_PREFIX = "txstore:"  # begins the names of txstore's prepared transactions
 EXPIRES = timedelta(minutes=10)
 ABORT_MARKER = "veto"  # stands in the column `database`
 NEVER = datetime(9999, 1, 1, tzinfo=UTC)
-PAGE, DELETE_BATCH_SIZE = 500, 64
+PAGE = 500
+DELETE_BATCH_SIZE = 64
 
 Insert = tuple[str, list[str | int | datetime]]  # a statement and its parameters
 DecisionKey = tuple[str, int]  # the primary key

@@ -20,7 +20,8 @@ from txstore.conf import library_cluster
 from txstore.errors import Conflict, ConstraintViolation, OutcomeUnknown, StoreError
 
 MAX_GROUP_BRANCHES = 20  # nodes plan the INSERT of a larger group in a worker process, which is slower
-TIMEOUT_S, MIN_TIMEOUT_S = 10.0, 1.0
+TIMEOUT_S = 10.0
+MIN_TIMEOUT_S = 1.0
 TOO_SLOW = "it took so long to commit that recovery has rolled it back; nothing happened"
 
 

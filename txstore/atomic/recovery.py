@@ -91,7 +91,8 @@ def clean_up() -> None:
     """Deletes the decisions of the branches committed so far, and adds their times to the traces."""
     waiting = [cleanup_queue.popleft() for _ in range(len(cleanup_queue))]
     for start in range(0, len(waiting), CLEANUP_BATCH_SIZE):
-        branches, annotations = waiting[start : start + CLEANUP_BATCH_SIZE], defaultdict[int, list[Any]](list)
+        branches = waiting[start : start + CLEANUP_BATCH_SIZE]
+        annotations = defaultdict[int, list[Any]](list)
         decisions.delete(library_cluster(), [branch.row for branch in branches])
         for branch in branches:
             id, position = branch.decided
@@ -115,7 +116,8 @@ class SharedSchedule:
 
     def __init__(self, task: str, every_s: float) -> None:
         name = f"txstore-{os.getuid()}-{sha256(task.encode()).hexdigest()[:16]}"
-        self._file, self._every_s = Path(tempfile.gettempdir(), name), every_s
+        self._file = Path(tempfile.gettempdir(), name)
+        self._every_s = every_s
 
     def is_due(self) -> bool:
         with suppress(OSError):
@@ -142,7 +144,9 @@ class RecoveryResult(NamedTuple):
 
 def settle(alias: str, grace_s: float = GRACE_S) -> RecoveryResult:
     """Commits or rolls back the branches in this database that are older than `grace_s`."""
-    store, counts, foreign = library_cluster(), Counter[str](), dict[str, datetime]()
+    store = library_cluster()
+    counts = Counter[str]()
+    foreign = dict[str, datetime]()
     with connections[alias].cursor() as cursor:
         cursor.execute(PREPARED)
         found = cursor.fetchall()

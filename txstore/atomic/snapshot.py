@@ -28,7 +28,9 @@ LOCK_EXCLUSIVE = (
 BEGIN = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SELECT pg_is_in_recovery()"
 UNLOCK = f"SELECT pg_advisory_unlock({LOCK})"
 LOCK_TIMEOUT = "55P03"
-LOCK_WAIT_MS, MAX_LOCK_WAIT_MS = 200, 1_000  # the first and the longest lock timeout; new commits wait that long
+# the first and the longest lock timeout; new commits wait that long
+LOCK_WAIT_MS = 200
+MAX_LOCK_WAIT_MS = 1_000
 TIMEOUT_S = 10.0
 
 
@@ -66,7 +68,8 @@ def _distinct_databases(aliases: Sequence[str]) -> list[str]:
 
 def _lock(aliases: Sequence[str], locks: ExitStack) -> None:
     """Locks all databases in the same order as writers do. Raises OperationalError after TIMEOUT_S."""
-    deadline, timeout_ms = time.monotonic() + TIMEOUT_S, LOCK_WAIT_MS
+    deadline = time.monotonic() + TIMEOUT_S
+    timeout_ms = LOCK_WAIT_MS
     while blocked := next((alias for alias in aliases if not _try_lock(alias, timeout_ms, locks)), ""):
         locks.close()
         if time.monotonic() > deadline:

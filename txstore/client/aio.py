@@ -61,7 +61,8 @@ class AsyncioEnvironment(ClientEnvironment):
         task.add_done_callback(self._tasks.discard)
 
     def owner_changed(self) -> bool:
-        loop, process = asyncio.get_running_loop(), os.getpid()
+        loop = asyncio.get_running_loop()
+        process = os.getpid()
         if self._owner is None:
             self._owner = (loop, process)
         if self._owner == (loop, process):

@@ -36,7 +36,8 @@ class Candidates:
     __slots__ = ("_healthy", "_suspects")
 
     def __init__(self, healthy: list[int], suspects: list[int]) -> None:
-        self._healthy, self._suspects = healthy, suspects
+        self._healthy = healthy
+        self._suspects = suspects
 
     def __bool__(self) -> bool:
         return bool(self._healthy or self._suspects)

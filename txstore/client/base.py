@@ -154,7 +154,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Runs several statements as one transaction, in one round trip. `expect_rows` is the default for each. With an
         `idempotency_key` they happen at most once, and the reply's `repeated` says that an earlier call ran them. See
         `query` for `session_token`, and for `as_of` and `max_staleness`, which allow only SELECTs."""
-        steps, staleness_ms = build_statements(statements, expect_rows), arguments.staleness_ms(max_staleness)
+        steps = build_statements(statements, expect_rows)
+        staleness_ms = arguments.staleness_ms(max_staleness)
         request = self._request(steps, timeout, idempotency_key, as_of, staleness_ms, session_token)
         return await self.submit(request, fence=fence)
 
@@ -174,7 +175,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         age, so that nearby replicas can answer. With the `session_token` of an earlier reply or `Rows`, the query sees
         everything that the earlier request read or wrote.
         """
-        steps, staleness_ms = [statement(sql, params)], arguments.staleness_ms(max_staleness)
+        steps = [statement(sql, params)]
+        staleness_ms = arguments.staleness_ms(max_staleness)
         request = self._request(steps, timeout, as_of=as_of, staleness_ms=staleness_ms, session_token=session_token)
         request.read_only = True
         reply = await self.submit(request)
@@ -212,13 +214,15 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         """Returns the status of a transaction, by id or key. Raises NotFound for an id that is not from this cluster,
         or an unknown key. For a key, pass as `since` a time or cluster timestamp from before its first use: the state
         is then *expired* if its record may have been deleted."""
-        id, seconds = arguments.checked_id(id), self._seconds(timeout)
+        id = arguments.checked_id(id)
+        seconds = self._seconds(timeout)
         return await look_up_status(self._channel, id, fence=False, seconds=seconds, since=arguments.timestamp(since))
 
     async def fence(self, id: str, timeout: float | None = None, since: int | datetime = 0) -> requests.TxnStatus:
         """Works like `txn_status`, and guarantees that a transaction that has not committed yet never will. For a key,
         this holds as long as its record is kept. An expired key is not fenced."""
-        id, seconds = arguments.checked_id(id), self._seconds(timeout)
+        id = arguments.checked_id(id)
+        seconds = self._seconds(timeout)
         return await look_up_status(self._channel, id, fence=True, seconds=seconds, since=arguments.timestamp(since))
 
     async def status(self, wide: bool = True, timeout: float | None = None) -> dict[str, Any]:
@@ -454,7 +458,8 @@ class BaseCluster(BulkMixin, FeedMixin, LockMixin):
         staleness_ms: int = 0,
         session_token: int | str = 0,
     ) -> requests.Request:
-        key, timeout_ms = arguments.key(key), round(self._seconds(timeout) * 1000)
+        key = arguments.key(key)
+        timeout_ms = round(self._seconds(timeout) * 1000)
         return requests.Request(
             statements, timeout_ms, None, key, arguments.as_of_text(as_of), staleness_ms, arguments.token(session_token)
         )

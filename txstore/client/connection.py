@@ -73,7 +73,8 @@ class Connection:
     ) -> Connection:
         """Connects and authenticates within `seconds`. A node that has shown its certificate is alive, and gets
         `grace_s` more, because a new attempt would only add to its load. Raises Unreachable or AuthenticationFailed."""
-        deadline, name = Deadline(env, seconds), "{}:{}".format(*address)
+        deadline = Deadline(env, seconds)
+        name = "{}:{}".format(*address)
         try:
             connected = await env.dial(address, seconds)
         except OSError as error:

@@ -37,7 +37,8 @@ class NodeDirectory:
         """Takes the list that came from the address with the index `sender`."""
         if cluster_id == self._cluster_id and nodes.slot < self._slot:
             return
-        self._cluster_id, self._slot = cluster_id, nodes.slot
+        self._cluster_id = cluster_id
+        self._slot = nodes.slot
         self._adopts_addresses |= self._discovers and self.addresses[sender] in nodes.addresses.values()
         if self._adopts_addresses:
             known = {self._index(node, address) for node, address in nodes.addresses.items()}

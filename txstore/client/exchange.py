@@ -171,7 +171,8 @@ def _encode(request: FromClient) -> bytes:
 
 
 def _count_values(message: Any) -> int:
-    count, level = 0, [message]
+    count = 0
+    level = [message]
     while level:
         count += sum(map(len, level))
         values = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level)

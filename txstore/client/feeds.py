@@ -44,7 +44,9 @@ class FeedMixin(ABC):
             raise BadRequest(f"a page has 1 to {MAX_PAGE_CHANGES} changes, not {limit!r:.40}; nothing was asked")
         if not 0 <= wait <= MAX_WAIT_S:
             raise BadRequest(f"the wait for a change is 0 to {MAX_WAIT_S:.0f} seconds, not {wait}; nothing was asked")
-        first, last, seconds = arguments.as_of_text(after), arguments.as_of_text(until), self._seconds(timeout)
+        first = arguments.as_of_text(after)
+        last = arguments.as_of_text(until)
+        seconds = self._seconds(timeout)
 
         def make_request(request_id: int, ms: int) -> ChangesRequest:
             wait_ms = max(0, min(round(wait * 1_000), ms - round(seconds * 250)))  # the rest is for the read

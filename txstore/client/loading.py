@@ -30,7 +30,8 @@ from txstore.client.transaction import AsyncTransaction
 from txstore.errors import UNKNOWN, BadRequest, StoreError
 from txstore.protocol.requests import PAGE_ROWS, Reply, Request, Statement, Value
 
-BATCH_ROWS, BATCH_BYTES = 5_000, 1 << 20
+BATCH_ROWS = 5_000
+BATCH_BYTES = 1 << 20
 
 _decode_rows = json.Decoder(list[dict[str, Raw]]).decode
 File = str | PathLike[str] | IO[bytes]
@@ -59,17 +60,21 @@ def batches(layout: TableLayout, records: Iterator[Record], skip: int, max_rows:
     first = next(records, None)
     if first is None:
         return
-    texts, batch, size = layout.insert_sql(first.names), list[Record](), 0
+    texts = layout.insert_sql(first.names)
+    batch = list[Record]()
+    size = 0
     serial_columns = [column.name for column in layout.columns if column.sequence]
     for record in islice(_check_columns(layout, first, records), skip, None):
         if max_rows and batch and size + len(record.text) > BATCH_BYTES:
             yield LoadBatch(texts, batch, serial_columns)
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(record)
         size += len(record.text)
         if len(batch) == max_rows:
             yield LoadBatch(texts, batch, serial_columns)
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield LoadBatch(texts, batch, serial_columns)
 
@@ -132,8 +137,10 @@ async def _try_batch(batch: LoadBatch, txn: AsyncTransaction) -> StoreError | No
 
 def with_resume_info(error: StoreError, committed: int, key: UUID) -> StoreError:
     """Returns the error with the line at fault, and with what a caller needs to continue."""
-    info, line = error.info, error.info.detail.get("line")
-    prefix, suffix = f"line {line}: " if line else "", ", and the next batch may be" if info.outcome == UNKNOWN else ""
+    info = error.info
+    line = error.info.detail.get("line")
+    prefix = f"line {line}: " if line else ""
+    suffix = ", and the next batch may be" if info.outcome == UNKNOWN else ""
     rows = f"the first {committed} rows are committed" if committed else "no row is committed"
     detail = {**info.detail, "committed_rows": committed, "key": str(key)}
     detail.pop("position", None)
@@ -216,7 +223,8 @@ class BulkMixin(ABC):
         """
         if skip < 0 or batch_rows < 0:
             raise BadRequest("`skip` and `batch_rows` must not be negative; nothing was asked")
-        key, committed = UUID(arguments.key(idempotency_key or uuid4())), skip
+        key = UUID(arguments.key(idempotency_key or uuid4()))
+        committed = skip
         with _open_source(source, format) as records:
             try:
                 layout, _ = await self._layout(table, timeout)
@@ -244,7 +252,9 @@ class BulkMixin(ABC):
         """Writes a table or a view to a file, as of one snapshot. A path gets its file only once that is complete."""
         format = formats.format_of(format, _name_of(target))
         layout, ts = await self._layout(table, timeout, as_of or arguments.NOW)
-        sql, cursor, count = layout.select_sql(format), "", 0
+        sql = layout.select_sql(format)
+        cursor = ""
+        count = 0
         with _create_target(target) as file, closing(formats.writer(format, layout, file)) as writer:
             while True:
                 page = await self.page(sql, (), cursor, layout.page_rows, timeout, ts, shard)

@@ -115,7 +115,8 @@ class ConnectionSlots:
         """Refuses all waiting and future calls."""
         with self._lock:
             self.is_closed = True
-            waiting, self._queue = self._queue, deque()
+            waiting = self._queue
+            self._queue = deque()
         for waiter in waiting:
             waiter.wakeup.set()
 
@@ -237,7 +238,8 @@ class ConnectionPool:
 
     def abandon_connections(self) -> None:
         """Abandons all connections, because they belong to another process or event loop."""
-        abandoned, is_closed = list(self._open), self._slots.is_closed
+        abandoned = list(self._open)
+        is_closed = self._slots.is_closed
         self._reset()
         self._slots.is_closed = is_closed
         for connection in abandoned:
@@ -293,7 +295,8 @@ class ConnectionPool:
         """Returns a checked idle connection or a new one. Raises NodeDown if neither is available in time."""
         if (connection := await self._take_idle(node, deadline)) is not None:
             return connection
-        dials, earlier = self._dials, self._dial_errors.get(node)
+        dials = self._dials
+        earlier = self._dial_errors.get(node)
         await dials.acquire([node], deadline)
         try:
             if (error := self._dial_errors.get(node)) is not earlier:  # a dial ahead in the queue has failed
@@ -319,7 +322,8 @@ class ConnectionPool:
         return None
 
     async def _dial(self, node: int, deadline: Deadline) -> Connection:
-        address, seconds = self._directory.addresses[node], self._seconds(deadline)
+        address = self._directory.addresses[node]
+        seconds = self._seconds(deadline)
         grace_s = max(0.0, min(seconds, (deadline.left() - seconds) / 4))  # leaves time to try other nodes
         try:
             connection = await Connection.open(self.env, address, self._credential(), seconds, grace_s)
@@ -350,7 +354,8 @@ class ConnectionPool:
 
     async def _is_alive(self, node: int, connection: Connection, deadline: Deadline) -> bool:
         """Probes the node. Returns False if the connection is broken, and raises NodeDown if the node is silent."""
-        probe, is_alive = Exchange(connection, StatusRequest(next(self._request_ids))), False
+        probe = Exchange(connection, StatusRequest(next(self._request_ids)))
+        is_alive = False
         until = Deadline(self.env, self._seconds(deadline))
         try:
             await probe.run(StatusResponse, until, lambda attempt_id: True)
@@ -391,7 +396,8 @@ class ConnectionPool:
 
     def _close_idle(self, node: int) -> None:
         with self._lock:
-            idle, self._idle[node] = self._idle[node], deque()
+            idle = self._idle[node]
+            self._idle[node] = deque()
         for _, connection in idle:
             connection.close()
 

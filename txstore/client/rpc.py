@@ -25,7 +25,8 @@ async def call_any_node(
     channel: UserChannel, make_request: RequestFactory, response_type: type[Response], seconds: float
 ) -> Response:
     """Returns the first answer. Raises the node's error, or Unavailable if no node answered in time."""
-    deadline, backoff = Deadline(channel.env, seconds), Backoff(channel.env)
+    deadline = Deadline(channel.env, seconds)
+    backoff = Backoff(channel.env)
     while True:
         try:
             return await _try_each_node(channel, make_request, response_type, deadline)
@@ -40,7 +41,8 @@ async def _try_each_node(
 ) -> Response:
     """Tries each node once and waits half of the remaining time for it. The node gets a slightly shorter timeout, so
     that its own timeout error can still arrive."""
-    reasons, candidates = [], channel.candidates()
+    reasons = []
+    candidates = channel.candidates()
     while candidates:
         until = deadline.minus(deadline.left() / 2)
         margin = min(RESPONSE_MARGIN_S, until.left() / 5)

@@ -95,7 +95,8 @@ class Submission:
 
     async def _attempt(self) -> Reply:
         """Makes one attempt at the first node that accepts it."""
-        candidates, reasons = self._candidates(), []
+        candidates = self._candidates()
+        reasons = []
         while candidates:
             try:
                 response, attempt_id = await self._channel.call(
@@ -186,7 +187,8 @@ class Submission:
 def may_retry(error: StoreError, left: float) -> bool:
     """Returns whether the attempt certainly did not happen and a retry could succeed in `left` seconds. After a lock
     timeout, more time must be left than the attempt waited."""
-    conflict, min_left_s = error.info.conflict, 0.0
+    conflict = error.info.conflict
+    min_left_s = 0.0
     if conflict is not None and conflict.cause == LOCK_TIMED_OUT:
         min_left_s = max(conflict.waited_ms / 1000, RESERVE_S)
     is_limited = "retry_after_s" in error.info.detail  # a limit was reached, so other work must end first

@@ -83,14 +83,18 @@ class BlockingSocket:
     def __init__(self, connected: socket.socket) -> None:
         connected.setblocking(True)
         self._socket = connected
-        self._seconds, self._min_bytes = 0.0, 1  # the current socket options; 0 seconds means no timeout
+        # the current socket options; 0 seconds means no timeout
+        self._seconds = 0.0
+        self._min_bytes = 1
 
     async def send(self, data: bytes, seconds: float) -> None:
         raise_if_cancelled()
         sent = self._send_some(data)
         if sent == len(data):
             return
-        deadline, rest, writable = time.monotonic() + seconds, memoryview(data)[sent:], select.poll()
+        deadline = time.monotonic() + seconds
+        rest = memoryview(data)[sent:]
+        writable = select.poll()
         writable.register(self._socket, select.POLLOUT)
         while rest:
             if not interruptible(lambda: writable.poll(_milliseconds(deadline - time.monotonic())), self._interrupt):

@@ -135,7 +135,8 @@ class _RetryingRequest(Generic[Response]):
         self._reasons: list[str] = []
 
     async def run(self, gateway: int) -> Response | ErrorResponse:
-        backoff, is_limited = Backoff(self._channel.env), False
+        backoff = Backoff(self._channel.env)
+        is_limited = False
         while True:
             candidates = self._channel.candidates(gateway) if gateway else self._channel.gateways()
             self._reasons = []
@@ -260,7 +261,8 @@ class AsyncTransaction:
 
     async def commit(self) -> Reply:
         """Commits. Raises OutcomeUnknown only if a fence could not settle the outcome either."""
-        txn_channel, deadline = self._require_open(), Deadline(self._channel.env, self._left())
+        txn_channel = self._require_open()
+        deadline = Deadline(self._channel.env, self._left())
         try:
             until = deadline.minus(fence_reserve(deadline.left()))
             response = await txn_channel.call(COMMIT, ExecuteResponse, until, conditions_of(self.fence))
@@ -345,7 +347,9 @@ async def run_with_retries(
 ) -> T:
     """Runs `work` in a transaction, commits, and returns its result. Retries with the same priority while the last
     attempt certainly did not happen and a retry can help."""
-    deadline, backoff, priority = Deadline(channel.env, seconds), Backoff(channel.env), ""
+    deadline = Deadline(channel.env, seconds)
+    backoff = Backoff(channel.env)
+    priority = ""
     while True:
         txn = AsyncTransaction(channel, deadline.left, priority, fence=fence)
         try:

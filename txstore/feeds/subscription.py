@@ -22,7 +22,8 @@ from txstore.protocol.requests import Request, Statement
 
 TTL_S = 10.0
 RESOLVED_EVERY_S = 10.0  # a page without changes is delivered this often, which keeps the position within the history
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.25, 30.0
+FIRST_PAUSE_S = 0.25
+MAX_PAUSE_S = 30.0
 
 
 logger = logging.getLogger("txstore.feeds")
@@ -62,7 +63,8 @@ class Subscription:
         return library_cluster().lock(library_sql.FEED_LOCKS + self.name, TTL_S, blocking=blocking)
 
     def _follow(self, lock: Lock, deliver: Callable[[Changes], None]) -> None:
-        position, delivered_at = self._saved_position(lock), time.monotonic()
+        position = self._saved_position(lock)
+        delivered_at = time.monotonic()
         logger.info("The feed %s follows %s from %s.", self.name, self.table, position)
         for page in read_feed(self._source, self.table, position, retries=False):
             if lock.is_lost:

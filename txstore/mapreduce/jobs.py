@@ -61,7 +61,9 @@ def map_reduce(
     """
     if concurrency < 1 or not 0.1 <= ttl <= timeout:
         raise ValueError("`concurrency` must be at least 1, and `ttl` must lie between 0.1 and `timeout`")
-    cluster, job, combine = library_cluster(), uuid4().hex, import_string(reduce)
+    cluster = library_cluster()
+    job = uuid4().hex
+    combine = import_string(reduce)
     shards = [shard.name for shard in cluster.shards(TIMEOUT_S) if shard.slots]
     source = get_cluster()
     ts = source.page(sql, params, page_rows=1, timeout=TIMEOUT_S, as_of=as_of, shard=shards[0]).session_token
@@ -81,7 +83,9 @@ class _Dispatcher:
     """Sends a task again every `ttl` until a worker holds its lock, because a message may die with a worker too."""
 
     def __init__(self, cluster: Cluster, job: str, ttl: float) -> None:
-        self.cluster, self.job, self._ttl = cluster, job, ttl
+        self.cluster = cluster
+        self.job = job
+        self._ttl = ttl
         self._sent_at: dict[str, float] = {}
 
     def send_if_due(self, shard: str) -> None:

@@ -55,7 +55,8 @@ def _run(task: MapTask) -> None:
 
 
 def _map_and_reduce(task: MapTask, job: JobSpec) -> dict[Any, Any]:
-    map, reduce = import_string(job.map), import_string(job.reduce)
+    map = import_string(job.map)
+    reduce = import_string(job.reduce)
     reduced: dict[Any, Any] = {}
     source = task.cluster.in_database(job.database)
     cursor = ""

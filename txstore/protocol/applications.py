@@ -12,8 +12,14 @@ from functools import lru_cache
 
 from txstore.protocol.roles import ADMIN, READER, WRITER
 
-READ, WRITE, SCHEMA, MONITOR = "read", "write", "schema", "monitor"
-ATOMIC, LOCKS, FEEDS, MAPREDUCE = "atomic", "locks", "feeds", "mapreduce"
+READ = "read"
+WRITE = "write"
+SCHEMA = "schema"
+MONITOR = "monitor"
+ATOMIC = "atomic"
+LOCKS = "locks"
+FEEDS = "feeds"
+MAPREDUCE = "mapreduce"
 DEFAULT_RIGHTS = (READ, WRITE, ATOMIC, LOCKS, FEEDS)
 RIGHTS = (*DEFAULT_RIGHTS, SCHEMA, MAPREDUCE, MONITOR)
 USERS = range(9_000_000, 16_000_000)  # Django's users have lower numbers

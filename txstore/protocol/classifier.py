@@ -12,7 +12,11 @@ from itertools import accumulate, dropwhile, islice
 
 from txstore.protocol.lexer import scan
 
-READ, WRITE, DDL, UTILITY = "read", "write", "ddl", "utility"  # a session runs utility statements without the store
+# a session runs utility statements without the store
+READ = "read"
+WRITE = "write"
+DDL = "ddl"
+UTILITY = "utility"
 TRANSACTION_ENDS = ("commit", "end", "rollback", "abort")
 
 _WRITES = frozenset(("insert", "update", "delete", "merge"))

@@ -24,7 +24,10 @@ from txstore.errors import AuthenticationFailed
 from txstore.protocol.applications import user_of
 from txstore.protocol.tls import CURVE, fork_lock
 
-NODE, CLIENT, OPERATOR, APPLICATION = "node", "client", "operator", "application"
+NODE = "node"
+CLIENT = "client"
+OPERATOR = "operator"
+APPLICATION = "application"
 ROLES = (NODE, CLIENT, OPERATOR, APPLICATION)
 # The clients' file was once the only one, and has kept its name.
 FILES = {NODE: "node-secret", CLIENT: "cluster-secret", OPERATOR: "operator-secret"}
@@ -56,7 +59,8 @@ class Certificate:
         roles = units.intersection(ROLES)
         if len(roles) != 1:
             raise AuthenticationFailed(f"the certificate must name one of these roles as its OU: {', '.join(ROLES)}")
-        role, name = roles.pop(), dict(subject).get("commonName", "")
+        role = roles.pop()
+        name = dict(subject).get("commonName", "")
         return cls(
             role=role,
             name=name,
@@ -72,7 +76,8 @@ class Bundle:
     """Holds one version of a credential as TLS contexts. The constructor raises ValueError if it is unusable."""
 
     def __init__(self, text: bytes) -> None:
-        keys, certificates = _KEY.findall(text), _CERTIFICATE.findall(text)
+        keys = _KEY.findall(text)
+        certificates = _CERTIFICATE.findall(text)
         if len(keys) != 1 or len(certificates) < 2:
             raise ValueError(
                 "a credential is a PEM file, or its text, with an unencrypted key, its certificate and the authority's "

@@ -10,7 +10,12 @@ from itertools import islice
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol import lexer
 
-CREATE, DROP, ALTER, RENAME, SET, COMMENT = "create", "drop", "alter", "rename", "set", "comment"
+CREATE = "create"
+DROP = "drop"
+ALTER = "alter"
+RENAME = "rename"
+SET = "set"
+COMMENT = "comment"
 _HEAD = re.compile(r"(create|drop|alter|comment on) database( |$)")
 SETTING_ALIASES = {
     "time zone": "timezone", "transaction isolation level": "transaction_isolation", "names": "client_encoding",
@@ -91,7 +96,9 @@ class _Parser:
             raise self._syntax_error()
 
     def _drop(self) -> DatabaseCommand:
-        if_exists, name, force = self._take("if exists"), self._name(), self._take("with ( force )", "( force )")
+        if_exists = self._take("if exists")
+        name = self._name()
+        force = self._take("with ( force )", "( force )")
         return DatabaseCommand(DROP, name, {"if exists": if_exists, "force": force})
 
     def _alter(self, name: str) -> DatabaseCommand:
@@ -105,7 +112,8 @@ class _Parser:
             return DatabaseCommand(SET, name, setting="" if self._take("all") else self._setting())
         if not self._take("set"):
             return DatabaseCommand(ALTER, name, self._options())
-        setting, values = self._setting(), list[str]()
+        setting = self._setting()
+        values = list[str]()
         if self._take("from current"):
             raise NotSupported("ALTER DATABASE … SET … FROM CURRENT: write the value")
         self._take("to", "=")

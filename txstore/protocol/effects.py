@@ -19,11 +19,22 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
-NOTIFY, SET, SET_LOCAL, NEXTVAL, SETVAL = "notify", "set", "set local", "nextval", "setval"
-LOCK, XACT_LOCK, UNLOCK = "lock", "xact lock", "unlock"
-DEFERS, WROTE_ROWS, CHANGED_SCHEMA = "defers", "wrote rows", "changed schema"
-SHARED, EXCLUSIVE = "shared", "exclusive"
-WAIT_FOR_LOCK, TRY_LOCK = "wait", "try"  # a statement stops at an advisory lock that its session lacks
+NOTIFY = "notify"
+SET = "set"
+SET_LOCAL = "set local"
+NEXTVAL = "nextval"
+SETVAL = "setval"
+LOCK = "lock"
+XACT_LOCK = "xact lock"
+UNLOCK = "unlock"
+DEFERS = "defers"
+WROTE_ROWS = "wrote rows"
+CHANGED_SCHEMA = "changed schema"
+SHARED = "shared"
+EXCLUSIVE = "exclusive"
+# a statement stops at an advisory lock that its session lacks
+WAIT_FOR_LOCK = "wait"
+TRY_LOCK = "try"
 
 EFFECTS = "effects"
 LAST_SEQUENCE = "last"  # among a session's values of sequences, this key has the id for `lastval`

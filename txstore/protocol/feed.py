@@ -9,7 +9,8 @@ import msgspec
 from txstore.protocol.json_values import value_to_json
 from txstore.protocol.requests import Column, Value
 
-PAGE_CHANGES, MAX_PAGE_CHANGES = 1_000, 10_000
+PAGE_CHANGES = 1_000
+MAX_PAGE_CHANGES = 10_000
 
 
 class RowChange(msgspec.Struct, array_like=True):

@@ -60,13 +60,16 @@ class FrameDecoder:
                 return
             data = bytes(self._buffer)
             self._buffer.clear()
-        start, needed, size = 0, LENGTH_BYTES, len(data)
+        start = 0
+        needed = LENGTH_BYTES
+        size = len(data)
         while size - start >= LENGTH_BYTES:
             needed = LENGTH_BYTES + self._checked(int.from_bytes(data[start : start + LENGTH_BYTES], "big"))
             if size - start < needed:
                 break
             yield data[start + LENGTH_BYTES : start + needed]
-            start, needed = start + needed, LENGTH_BYTES
+            start = start + needed
+            needed = LENGTH_BYTES
         if start < size:
             self._buffer += memoryview(data)[start:]
         self._needed = needed

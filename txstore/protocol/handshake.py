@@ -22,7 +22,9 @@ from txstore.protocol.frames import WIRE_VERSION, FrameError
 from txstore.protocol.tls import TlsSession
 from txstore.version import VERSION
 
-_NOT_YET_VALID, _EXPIRED = 9, 10  # OpenSSL's verification codes
+# OpenSSL's verification codes
+_NOT_YET_VALID = 9
+_EXPIRED = 10
 _UNTRUSTED = "the node does not trust the authority of this credential: use one that this cluster has issued"
 _ALERTS = {
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the certificate of this credential has expired: get a new one",

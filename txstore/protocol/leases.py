@@ -26,9 +26,11 @@ from txstore.protocol.requests import Reply, Request, Statement
 from txstore.protocol.timing import Backoff, Deadline, TaskEnvironment, Wakeup
 
 RESERVED_PREFIX = library_sql.OWN_LOCKS
-MIN_TTL_S, MAX_TTL_S = 0.1, 86_400.0
+MIN_TTL_S = 0.1
+MAX_TTL_S = 86_400.0
 WAITER_TTL_S = 3.0  # a waiter that has died delays those behind it for at most this long
-MIN_POLL_S, MAX_POLL_S = 0.002, 0.25
+MIN_POLL_S = 0.002
+MAX_POLL_S = 0.25
 WITHDRAW_TIMEOUT_S = 1.0  # the timeout for leaving the queue
 RENEW_FRACTION = 1 / 3  # of the ttl
 RETRY_S = 0.05  # the pause after a renewal has failed
@@ -126,7 +128,10 @@ class _Acquisition:
     """Serves one claim, from its first try to its grant."""
 
     def __init__(self, leases: LeaseClient, request: ClaimRequest, ttl: float, on_poll: OnPoll | None) -> None:
-        self._leases, self._request, self._ttl, self._on_poll = leases, request, ttl, on_poll
+        self._leases = leases
+        self._request = request
+        self._ttl = ttl
+        self._on_poll = on_poll
         self._now = leases.env.now
         self._ticket = lock_table.NO_TICKET
         self._may_have_row = False
@@ -134,7 +139,8 @@ class _Acquisition:
         self._ahead, self._moved_at = 0, self._now()
 
     async def run(self, deadline: Deadline) -> Lease:
-        env, failures = self._leases.env, 0
+        env = self._leases.env
+        failures = 0
         backoff = Backoff(env)
         while True:
             if self._on_poll is not None and await self._on_poll():
@@ -161,7 +167,10 @@ class _Acquisition:
                 await self._leases.submit(lock_table.withdraw(self._request), WITHDRAW_TIMEOUT_S)
 
     async def _try_acquire(self) -> Lease | None:
-        nonce, sent_at, had_row, self._may_have_row = secrets.token_hex(8), self._now(), self._may_have_row, True
+        nonce = secrets.token_hex(8)
+        sent_at = self._now()
+        had_row = self._may_have_row
+        self._may_have_row = True
         try:
             reply = await self._leases.submit(lock_table.grant(self._request, self._ticket, nonce, self._ttl))
         except errors.ExpectationFailed:
@@ -218,7 +227,8 @@ class AsyncLock:
     """`async with` acquires and releases it. One task uses it at a time, and it is not reentrant."""
 
     def __init__(self, leases: Callable[[float | None], LeaseClient], options: LockOptions) -> None:
-        self._leases, self._options = leases, options
+        self._leases = leases
+        self._options = options
         self._env = leases(None).env
         self._held: _HeldLease | None = None
         self.on_poll: OnPoll | None = None
@@ -270,7 +280,8 @@ class AsyncLock:
 
     async def release(self) -> None:
         """Raises LockLost if the lock was lost before. If no node answers, the lease just expires."""
-        held, was_lost = self._held, self.is_lost
+        held = self._held
+        was_lost = self.is_lost
         if held is None or held.is_released:
             return
         held.is_released = True
@@ -296,7 +307,8 @@ class AsyncLock:
         self._env.spawn(self._renew(held))
 
     async def _renew(self, held: _HeldLease) -> None:
-        ttl, now = self._options.ttl, self._env.now
+        ttl = self._options.ttl
+        now = self._env.now
         while True:
             await held.released.wait(max(RETRY_S * min(ttl, 1), held.until - (1 - RENEW_FRACTION) * ttl - now()))
             sent_at = now()

@@ -19,7 +19,9 @@ _CREATES_ROUTINE = re.compile("create (or replace )?(function|procedure)")
 _LINE_COMMENT = r"--[^\r\n]*+"
 _DOLLAR_TAG = r"\$(?:[^\W\d]\w*+)?\$"
 # These lack their closing quotes, which a token may not have.
-_STRING, _ESCAPED_STRING, _QUOTED_NAME = "'[^']*+", r"[eE]'(?:[^'\\]++|\\.|'')*", '"[^"]*+'
+_STRING = "'[^']*+"
+_ESCAPED_STRING = r"[eE]'(?:[^'\\]++|\\.|'')*"
+_QUOTED_NAME = '"[^"]*+'
 _DOLLAR_STRING = rf"(?P<tag>{_DOLLAR_TAG}).*?(?:(?P=tag)|\Z)"
 _NUMBER = r"(?:[0-9]++(?:\.(?!\.)[0-9]*+)?|(?<!\.)\.[0-9]++)(?:[eE][-+]?[0-9]++)?(?![\w$])"
 _TOKEN = re.compile(
@@ -62,7 +64,8 @@ def tokenize(sql: str, max_length: int = 0) -> list[Token]:
 
 def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
     """Yields the same tokens one by one, so that a caller can stop early in a long text."""
-    at, end = 0, max_length or len(sql)
+    at = 0
+    end = max_length or len(sql)
     while match := _TOKEN.match(sql, at):
         at = match.end()
         depth = 0
@@ -74,7 +77,8 @@ def scan(sql: str, max_length: int = 0) -> Iterator[Token]:
         elif match["comment"]:
             depth = 1
         while depth and at <= end and (edge := _COMMENT_EDGE.search(sql, at)):
-            depth, at = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]], edge.end()
+            depth = {"/*": depth + 1, "*/": depth - 1, "": 0}[edge[0]]
+            at = edge.end()
         if at > end:
             message = f"a query has at most {max_length} characters besides long strings: send many rows with COPY"
             raise TooLarge(message)
@@ -119,7 +123,8 @@ def statement_ends(tokens: list[Token]) -> list[int]:
     ends: list[int] = []
     is_in_body = False
     for at in [at for at, token in enumerate(tokens) if token.text in (";", "atomic", "end")]:
-        before, text = tokens[at - 1].text, tokens[at].text
+        before = tokens[at - 1].text
+        text = tokens[at].text
         if (before, text) == ("begin", "atomic"):
             head = tokens[(start := ends[-1] + 1 if ends else 0) : start + 4]
             is_in_body = _CREATES_ROUTINE.match(" ".join([each.text for each in head])) is not None

@@ -10,7 +10,10 @@ from functools import lru_cache
 
 # -- named locks, for txstore/protocol/lock_table.py
 
-OWN_LOCKS, FEED_LOCKS, MAP_LOCKS = "txstore.", "txstore.feed:", "txstore.map."  # the beginnings of names
+# the beginnings of names
+OWN_LOCKS = "txstore."
+FEED_LOCKS = "txstore.feed:"
+MAP_LOCKS = "txstore.map."
 LOCK_CREATE = """CREATE TABLE IF NOT EXISTS txstore_locks (
     name TEXT, claim TEXT, lease TEXT NOT NULL, is_shared BOOLEAN NOT NULL, holder TEXT NOT NULL, owner BIGINT NOT NULL,
     ticket BIGINT NOT NULL, expires BIGINT NOT NULL, PRIMARY KEY (name, claim)
@@ -27,7 +30,8 @@ LOCK_RENEW = f"""UPDATE txstore_locks SET expires = $5::bigint + $6::bigint
 LOCK_RELEASE = f"DELETE FROM txstore_locks WHERE {_HELD} AND {_IS_OWNER}"
 _LIST = """SELECT name, claim, lease <> '', is_shared, holder, owner, expires FROM txstore_locks
     WHERE {} AND expires > $3 ORDER BY name, lease = '', ticket, claim LIMIT $2"""
-LOCK_LIST_ONE, LOCK_LIST_ALL = _LIST.format("name = $1"), _LIST.format("name > $1")
+LOCK_LIST_ONE = _LIST.format("name = $1")
+LOCK_LIST_ALL = _LIST.format("name > $1")
 
 # -- subscriptions, for txstore/feeds/subscription.py
 

@@ -4,9 +4,21 @@ from __future__ import annotations
 
 import msgspec
 
-UP, DOWN, DEAD, LEAVING = "up", "down", "dead", "leaving"  # the states of a node
-MOVE, ADD_REPLICA, REMOVE_REPLICA, LEADER, SPLIT = "move", "add", "remove", "leader", "split"  # the kinds of moves
-RUNNING, DONE, CANCELLED = "running", "done", "cancelled"  # the states of a move
+# the states of a node
+UP = "up"
+DOWN = "down"
+DEAD = "dead"
+LEAVING = "leaving"
+# the kinds of moves
+MOVE = "move"
+ADD_REPLICA = "add"
+REMOVE_REPLICA = "remove"
+LEADER = "leader"
+SPLIT = "split"
+# the states of a move
+RUNNING = "running"
+DONE = "done"
+CANCELLED = "cancelled"
 MAX_REPLICAS = 7
 
 

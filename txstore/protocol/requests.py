@@ -29,9 +29,14 @@ MAX_DEPTH = 100  # of lists and dicts in a value
 NOTICES = "notices"  # this detail of an error has the `Result.notices` before it
 MAX_TIMEOUT_MS = 24 * 86_400_000  # stands for no timeout, and still fits the 31 bits that poll(2) takes
 MAX_STALENESS_MS = 3_600_000
-PAGE_ROWS, MAX_PAGE_ROWS = 5_000, 50_000
+PAGE_ROWS = 5_000
+MAX_PAGE_ROWS = 50_000
 
-ACTIVE, UNDECIDED, COMMITTED, ABORTED, EXPIRED = "active", "undecided", "committed", "aborted", "expired"
+ACTIVE = "active"
+UNDECIDED = "undecided"
+COMMITTED = "committed"
+ABORTED = "aborted"
+EXPIRED = "expired"
 
 
 def are_values(values: Collection[Any]) -> bool:
@@ -397,7 +402,10 @@ class NodeRemovals(msgspec.Struct, array_like=True, frozen=True):
 
 # -- traces of transactions (nodes/recorders/trace.py)
 
-NEWEST, SLOW, IN_DOUBT = "newest", "slow", "in_doubt"  # and ABORTED
+# and ABORTED
+NEWEST = "newest"
+SLOW = "slow"
+IN_DOUBT = "in_doubt"
 FILTERS = (NEWEST, SLOW, ABORTED, IN_DOUBT)
 MAX_TRANSACTIONS = 200
 MAX_ANNOTATIONS = 500  # in one message

@@ -11,15 +11,23 @@ from collections.abc import Mapping
 
 import msgspec
 
-PUBLIC, DATABASE_OWNER, READ_ALL, WRITE_ALL = 0, 6171, 6181, 6182  # PostgreSQL's own
+# PostgreSQL's own
+PUBLIC = 0
+DATABASE_OWNER = 6171
+READ_ALL = 6181
+WRITE_ALL = 6182
 ADMIN = 99_000_000  # is named `postgres`, and is a member of all other roles
 ORPHAN = ADMIN + 1  # owns the objects of deleted roles
-READER, WRITER = ADMIN + 2, ADMIN + 3  # applications with the rights `read` and `write` run as these
-FIRST_USER, FIRST_GROUP = 100_000_000, 200_000_000
+# applications with the rights `read` and `write` run as these
+READER = ADMIN + 2
+WRITER = ADMIN + 3
+FIRST_USER = 100_000_000
+FIRST_GROUP = 200_000_000
 STATE_TABLE = "txstore_system_state"  # the servers keep the users there
 
 # Only the cluster's own programs may send these statements. A string with JSON follows.
-SET_ROLES, SET_PRIVILEGES = "ALTER SYSTEM ROLES", "ALTER SYSTEM PRIVILEGES"
+SET_ROLES = "ALTER SYSTEM ROLES"
+SET_PRIVILEGES = "ALTER SYSTEM PRIVILEGES"
 
 
 class Role(msgspec.Struct, array_like=True, frozen=True):
@@ -88,7 +96,8 @@ class RolesVersion(msgspec.Struct, array_like=True, frozen=True):
 
 def memberships(roles: Mapping[int, Role], id: int) -> frozenset[int]:
     """Returns a role together with those that it is a member of, directly or not."""
-    found, pending = set[int](), [id]
+    found = set[int]()
+    pending = [id]
     while pending:
         if (each := pending.pop()) not in found and each in roles:
             found.add(each)

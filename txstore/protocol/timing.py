@@ -49,7 +49,8 @@ class Deadline:
 class Backoff:
     """Implements exponential backoff with jitter."""
 
-    FIRST_S, MAX_S = 0.005, 0.25
+    FIRST_S = 0.005
+    MAX_S = 0.25
 
     def __init__(self, env: TaskEnvironment) -> None:
         self._env = env

@@ -32,13 +32,15 @@ class TlsSession:
     def __init__(self, context: ssl.SSLContext) -> None:
         self.is_established = False
         self.has_partial_record = False
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         with fork_lock:
             self._ssl = context.wrap_bio(self._incoming, self._outgoing, context.protocol == ssl.PROTOCOL_TLS_SERVER)
 
     def decrypt(self, data: bytes) -> bytes:
         """Returns the plain text that `data` completes, and advances the handshake. Raises ssl.SSLError."""
-        incoming, pieces = self._incoming, []
+        incoming = self._incoming
+        pieces = []
         incoming.write(data)
         try:
             if not self.is_established:

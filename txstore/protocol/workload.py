@@ -13,8 +13,13 @@ SYSTEM_PREFIX = "txstore_system_"
 CANARY_TABLE = "txstore_canary"
 CREATE_CANARY = f"CREATE TABLE {CANARY_TABLE} (id BIGINT PRIMARY KEY, turns BIGINT NOT NULL)"
 OTHER_STATEMENTS = "(other statements)"
-PLANNING, READING, EXECUTING, COMMITTING, IDLE = "planning", "reading", "executing", "committing", "idle in transaction"
-ON_SNAPSHOT, LOADING = "using a snapshot", "loading"
+PLANNING = "planning"
+READING = "reading"
+EXECUTING = "executing"
+COMMITTING = "committing"
+IDLE = "idle in transaction"
+ON_SNAPSHOT = "using a snapshot"
+LOADING = "loading"
 
 
 class ActiveRequest(msgspec.Struct, array_like=True):

@@ -31,9 +31,12 @@ from txstore.server.config.data_dir import DataDir, DataDirError, Host, write_if
 from txstore.server.config.tls import ServerCertificate
 from txstore.server.hosts import registry, reports, setup, tokens
 
-SYNC_INTERVAL_S, RETRY_INTERVAL_S = 2.0, 0.5
+SYNC_INTERVAL_S = 2.0
+RETRY_INTERVAL_S = 0.5
 READ_TIMEOUT_S = 10.0
-MAX_CONNECTIONS, MAX_PER_ADDRESS, MAX_REQUEST_BYTES = 256, 16, 16 << 10
+MAX_CONNECTIONS = 256
+MAX_PER_ADDRESS = 16
+MAX_REQUEST_BYTES = 16 << 10
 
 logger = logging.getLogger("txstore.agent")
 
@@ -62,7 +65,8 @@ class Membership:
 
     def _join(self, cluster: Cluster) -> bool:
         """Takes the next step, and returns whether it was the last. Each can be repeated."""
-        host, status = self._host, cluster.status()
+        host = self._host
+        status = cluster.status()
         own = host.node_ports.keys() - status["gone"]
         for node in sorted(own.intersection(node for node, *_ in status["waiting"])):
             with store.operator_client() as operator:
@@ -136,12 +140,15 @@ class AgentHandler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         try:
             body = self.rfile.read(min(max(0, int(self.headers.get("Content-Length", 0))), MAX_REQUEST_BYTES))
-            status, answer = 200, self._answer(self.headers.get("Authorization", "").removeprefix("Bearer "), body)
+            status = 200
+            answer = self._answer(self.headers.get("Authorization", "").removeprefix("Bearer "), body)
         except (DataDirError, ValueError) as error:
-            status, answer = 403, str(error)
+            status = 403
+            answer = str(error)
             logger.warning("refused %s: %.200r", self.client_address[0], answer)
         except StoreError as error:
-            status, answer = 503, f"The cluster cannot admit a host now: {error}."
+            status = 503
+            answer = f"The cluster cannot admit a host now: {error}."
         data = msgspec.json.encode(answer)
         self.send_response(status)
         self.send_header("Content-Length", str(len(data)))
@@ -172,7 +179,8 @@ class AgentHandler(BaseHTTPRequestHandler):
 
     def _check_reachable(self, host: Host, port: int) -> None:
         """The groups would wait for a member that they cannot reach. A new name may take a while to resolve."""
-        address, advice = host.at(port), "check --address and the firewall"
+        address = host.at(port)
+        advice = "check --address and the firewall"
         try:
             with socket.create_connection((host.address, port), setup.CONNECT_TIMEOUT_S) as probe:
                 is_this_host = ip_address(probe.getpeername()[0]).is_loopback

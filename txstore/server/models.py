@@ -3,8 +3,11 @@
 from django.conf import settings
 from django.db import models
 
-READ, WRITE, OPERATE = "txstore.read", "txstore.write", "txstore.operate"
-CONNECT, CREATE_DATABASE = "txstore.connect", "txstore.create_database"
+READ = "txstore.read"
+WRITE = "txstore.write"
+OPERATE = "txstore.operate"
+CONNECT = "txstore.connect"
+CREATE_DATABASE = "txstore.create_database"
 
 
 class Store(models.Model):
@@ -46,7 +49,10 @@ class Operation(models.Model):
 class QueuedCommand(models.Model):
     """The web server hands a command to the worker in this row (txstore/server/operations/tasks.py)."""
 
-    PENDING, BEGUN, DONE, FAILED = "waits", "begun", "done", "failed"
+    PENDING = "waits"
+    BEGUN = "begun"
+    DONE = "done"
+    FAILED = "failed"
 
     at = models.DateTimeField(auto_now_add=True)
     what = models.TextField(help_text="the command and its arguments, in JSON")
@@ -131,7 +137,9 @@ class ReplicaState(models.Model):
 class ServiceInstance(models.Model):
     """Registers one instance of a service (txstore/server/services/). `passed_at` is when its check last passed."""
 
-    TTL, HTTP, TCP = "ttl", "http", "tcp"
+    TTL = "ttl"
+    HTTP = "http"
+    TCP = "tcp"
 
     service = models.CharField(max_length=100)
     name = models.CharField(max_length=100)

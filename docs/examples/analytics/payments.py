@@ -14,7 +14,8 @@ from uuid import uuid4
 from txstore import Cluster
 
 NEW_YEAR = datetime(2025, 1, 1, tzinfo=UTC)
-DAYS, CUSTOMERS = 30, 101
+DAYS = 30
+CUSTOMERS = 101
 TIMEOUT_S = 60.0
 CREATE = """CREATE TABLE analytics_payments (
     id BIGINT PRIMARY KEY,
@@ -42,7 +43,8 @@ def _payment(id: int) -> dict[str, object]:
 def transfer(cluster: Cluster, count: int) -> None:
     """Moves money from one payment to another, which is usually on another shard."""
     rng = Random()
-    (source, target), amount = rng.sample(range(count), 2), Decimal(rng.randint(1, 500)) / 100
+    (source, target) = rng.sample(range(count), 2)
+    amount = Decimal(rng.randint(1, 500)) / 100
     cluster.execute_many([(ADD, [-amount, source]), (ADD, [amount, target])], idempotency_key=uuid4())
 
 

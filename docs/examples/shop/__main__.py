@@ -58,7 +58,8 @@ def race(cluster: Cluster, customers: list[int]) -> None:
 
 
 def sell(cluster: Cluster) -> None:
-    ann, bob = register(cluster, "ann@example.com", "Ann"), register(cluster, "bob@example.com", "Bob")
+    ann = register(cluster, "ann@example.com", "Ann")
+    bob = register(cluster, "bob@example.com", "Bob")
     with print_if_refused():
         register(cluster, "Ann@Example.com", "Another Ann")
     cart = uuid4()

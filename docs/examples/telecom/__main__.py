@@ -14,8 +14,11 @@ from txstore import AsyncCluster, OutcomeUnknown
 
 Result = TypeVar("Result")
 
-BLUE, RED, GREEN = "Blue", "Red", "Green"
-ANN, BOB = 491701, 491702
+BLUE = "Blue"
+RED = "Red"
+GREEN = "Green"
+ANN = 491701
+BOB = 491702
 
 
 async def set_up(cluster: AsyncCluster) -> None:

@@ -4,12 +4,22 @@ from dataclasses import dataclass
 
 from monitoring.selfcheck.checker.history import HistoryTxn
 
-G0, G1A, G1B, G1C = "G0", "G1a", "G1b", "G1c"
-G_SINGLE, G_NONADJACENT, G2_ITEM, G2 = "G-single", "G-nonadjacent", "G2-item", "G2"
-INTERNAL, DUPLICATE, INCOMPATIBLE = "internal", "duplicate-elements", "incompatible-order"
-GARBAGE, LOST_UPDATE = "garbage-read", "lost-update"
+G0 = "G0"
+G1A = "G1a"
+G1B = "G1b"
+G1C = "G1c"
+G_SINGLE = "G-single"
+G_NONADJACENT = "G-nonadjacent"
+G2_ITEM = "G2-item"
+G2 = "G2"
+INTERNAL = "internal"
+DUPLICATE = "duplicate-elements"
+INCOMPATIBLE = "incompatible-order"
+GARBAGE = "garbage-read"
+LOST_UPDATE = "lost-update"
 BROKEN_INVARIANT = "broken-invariant"  # a workload finds this one, not the checker
-PROCESS_SUFFIX, REALTIME_SUFFIX = "-process", "-realtime"
+PROCESS_SUFFIX = "-process"
+REALTIME_SUFFIX = "-realtime"
 
 MEANINGS = {
     G0: "transactions overwrote each other in turn",

@@ -102,7 +102,8 @@ class Analyzer(ABC):
         known: dict[Hashable, Any] = {}
         own_writes: dict[Hashable, list[Any]] = {}
         for operation in txn.operations:
-            key, value = operation.key, operation.value
+            key = operation.key
+            value = operation.value
             if operation.kind == self.write:
                 own_writes.setdefault(key, []).append(value)
                 if key in known:
@@ -174,7 +175,8 @@ class ListAnalyzer(Analyzer):
     """Each read of a list shows the order of the appends (Elle, section 4.2). All reads must be prefixes of one
     sequence. Lists only grow, so a committed element that was never read comes after everything that was read."""
 
-    write, read = APPEND, LIST
+    write = APPEND
+    read = LIST
 
     def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
         index = len(value) - len(own_writes)
@@ -225,7 +227,8 @@ class ListAnalyzer(Analyzer):
     def _write_edges(self, read: ExternalRead) -> Iterator[Edge]:
         """Yields ww edges between the writers of consecutive elements."""
         for one, other in pairwise(read.value):
-            before, later = self.writers.of(read.key, one), self.writers.of(read.key, other)
+            before = self.writers.of(read.key, one)
+            later = self.writers.of(read.key, other)
             assert before is not None and later is not None, "garbage reads were filtered out"  # noqa: PT018
             yield Edge(WW, before, later, "{0} appended {3} to {2}, and {1} then {4}", (read.key, one, other))
 
@@ -265,7 +268,8 @@ class RegisterAnalyzer(Analyzer):
     B if a transaction that used A ended before one that used B began. A cycle that needs this is a real-time anomaly.
     """
 
-    write, read = WRITE, VALUE
+    write = WRITE
+    read = VALUE
 
     def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
         if own_writes and value != own_writes[-1]:
@@ -301,7 +305,8 @@ class RegisterAnalyzer(Analyzer):
             if writer is not None and not self.is_intermediate(read, read.value, writer):
                 yield Edge(WR, writer, read.txn, "{0} wrote {3} to {2}, and {1} read it", (key, read.value))
         for before, later, needs_realtime in self._orders(key, reads, final_writes):
-            writer, versions = final_writes[later], (key, before, later)
+            writer = final_writes[later]
+            versions = (key, before, later)
             if before in final_writes:
                 message = "{0} wrote {3} to {2} before {1} wrote {4}"
                 yield Edge(WW, final_writes[before], writer, message, versions, needs_realtime)
@@ -334,7 +339,8 @@ class RegisterAnalyzer(Analyzer):
     ) -> tuple[list[VersionOrder], list[VersionOrder]]:
         """Returns the orders implied by later writes, and those implied by later reads."""
         by = {writer: value for value, writer in final_writes.items()}
-        written, observed = [], []
+        written = []
+        observed = []
         for one, other in realtime_order(sorted({*read, *by}, key=lambda txn: txn.number)):
             last = by.get(one, read.get(one))
             if last is INITIAL:
@@ -356,7 +362,8 @@ class SetAnalyzer(Analyzer):
     """A scan that finds a row follows its insert. One that misses it precedes it, which is Adya's predicate
     anti-dependency. Rows are inserted once and never deleted."""
 
-    write, read = INSERT, SCAN
+    write = INSERT
+    read = SCAN
 
     def without_own_writes(self, value: Any, own_writes: list[Any]) -> Any:
         if not value.issuperset(own_writes):

@@ -23,7 +23,12 @@ from monitoring.selfcheck.checker import anomalies as names
 from monitoring.selfcheck.checker.anomalies import Anomaly
 from monitoring.selfcheck.checker.history import HistoryTxn, text
 
-WW, WR, RW, PREDICATE_RW, PROCESS, REALTIME = 1, 2, 4, 8, 16, 32
+WW = 1
+WR = 2
+RW = 4
+PREDICATE_RW = 8
+PROCESS = 16
+REALTIME = 32
 NEEDS_REALTIME = 64  # a flag for an edge that also depends on real time
 ANTI = RW | PREDICATE_RW
 ALL = WW | WR | ANTI | PROCESS | REALTIME | NEEDS_REALTIME
@@ -112,7 +117,8 @@ class CycleSearch:
     """Searches one strongly connected component. `plain` is always a mask of edge kinds without rw."""
 
     def __init__(self, graph: DependencyGraph, members: list[HistoryTxn]) -> None:
-        self.graph, self.members = graph, members
+        self.graph = graph
+        self.members = members
 
     def worst(self) -> Anomaly:
         for order in (0, PROCESS, PROCESS | REALTIME | NEEDS_REALTIME):
@@ -123,7 +129,8 @@ class CycleSearch:
 
     def _cycles(self, order: int) -> Iterator[tuple[str, list[Edge]]]:
         """Yields each name, most severe first, with a cycle of that kind or []."""
-        plain, anti = WW | WR | order, ANTI | (order & NEEDS_REALTIME)
+        plain = WW | WR | order
+        anti = ANTI | (order & NEEDS_REALTIME)
         yield names.G0, self._shortest(WW | order)
         yield names.G1C, self._shortest(plain)
         yield names.G_SINGLE, self._single(plain, anti)

@@ -13,9 +13,16 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-APPEND, LIST, WRITE, VALUE, INSERT, SCAN = "append", "list", "write", "value", "insert", "scan"
+APPEND = "append"
+LIST = "list"
+WRITE = "write"
+VALUE = "value"
+INSERT = "insert"
+SCAN = "scan"
 WRITES = (APPEND, WRITE, INSERT)
-HAPPENED, DID_NOT_HAPPEN, UNKNOWN = "happened", "did_not_happen", "unknown"
+HAPPENED = "happened"
+DID_NOT_HAPPEN = "did_not_happen"
+UNKNOWN = "unknown"
 UNKNOWN_VALUE: Any = object()
 """Stands for the value of a read whose answer never arrived."""
 

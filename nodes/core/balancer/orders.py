@@ -33,7 +33,8 @@ _RANGES = {"is_paused": (0, 1), "replicas": (1, MAX_REPLICAS), "max_moves": (1, 
 def apply_order(state: ClusterState, order: BalancerOrder | MembershipCommand) -> Members:
     """Returns the members of `s0` after the order, which are the same if they reflect it already. Raises BadRequest or
     NotFound."""
-    members, constraints = state.groups[SYSTEM_SHARD].members, Constraints(state)
+    members = state.groups[SYSTEM_SHARD].members
+    constraints = Constraints(state)
     if isinstance(order, MembershipCommand):
         changed = apply_command(members, order, state.nodes, constraints.replicas)
         if changed is not None and order.action != ADD:
@@ -52,7 +53,8 @@ def _refusal(message: str) -> BadRequest:
 
 def _check_removal(before: Constraints, after: Constraints, command: MembershipCommand) -> None:
     """Removing a node that is down endangers no majority, because it is part of none."""
-    name, hosts = node_name(command.node), after.host_count(after.staying)
+    name = node_name(command.node)
+    hosts = after.host_count(after.staying)
     former_hosts = before.host_count([node for node in before.staying if node != command.successor])
     if hosts < min(after.replicas, former_hosts) and not command.allow_fewer:
         message = f"without {name} there are {hosts} hosts for {after.replicas} replicas of each group"
@@ -92,7 +94,8 @@ def _busy_reason(constraints: Constraints, group: GroupState) -> str:
 
 
 def _split(constraints: Constraints, order: SplitShard) -> Move | None:
-    running, retired = constraints.moves.get(order.group), constraints.state.shards.retired
+    running = constraints.moves.get(order.group)
+    retired = constraints.state.shards.retired
     if order.group in [f"s{shard}" for shard in retired] or (running is not None and running.kind == SPLIT):
         return None
     group = _group(constraints.state, order.group)
@@ -104,7 +107,9 @@ def _split(constraints: Constraints, order: SplitShard) -> Move | None:
 
 
 def _move(constraints: Constraints, order: MoveReplica) -> Move | None:
-    state, source, target = constraints.state, order.source, order.target
+    state = constraints.state
+    source = order.source
+    target = order.target
     group = _group(state, order.group)
     earlier = [each for each in (*state.membership.ended_moves, *state.membership.moves) if each.group == group.name]
     for last in earlier[-1:]:

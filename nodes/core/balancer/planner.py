@@ -91,7 +91,8 @@ def _leader_move(group: GroupState, target: int, reason: str) -> Move:
 
 def mark_dead(state: ClusterState) -> ClusterState:
     """A node stays dead until it reports, although a new leader of `s0` counts its time from zero."""
-    after_ms, dead = state.membership.settings.dead_after_s * 1_000, state.membership.dead
+    after_ms = state.membership.settings.dead_after_s * 1_000
+    dead = state.membership.dead
     limits = {node: 0 if node in dead else after_ms for node in state.nodes}
     found = tuple([node for node, each in state.nodes.items() if after_ms and each.down_ms > limits[node]])
     return replace(state, membership=replace(state.membership, dead=found))
@@ -132,7 +133,8 @@ def _cancel_reason(constraints: Constraints, move: Move, group: GroupState) -> s
     """Nothing has to be undone: a leader drops a learner that no move names, and a repair removes a surplus voter."""
     if group.is_retired != move.is_retired:
         return "the shard has split"
-    nodes, dead = constraints.state.nodes, constraints.state.membership.dead
+    nodes = constraints.state.nodes
+    dead = constraints.state.membership.dead
     lost = [node for node in move.voters if node not in nodes or node in dead or nodes[node].down_ms > GIVE_UP_MS]
     for node in move.voters:
         if move.kind == SPLIT or node not in group.voters:
@@ -228,7 +230,8 @@ class Planner:
         constraints = self._constraints
         kept = constraints.staying if self._settings.is_paused else constraints.alive
         outgoing = [node for node in group.voters if node not in kept]
-        count, wanted = len(group.voters), constraints.wanted_voters(group)
+        count = len(group.voters)
+        wanted = constraints.wanted_voters(group)
         if not outgoing and count == wanted:
             return None
         reason = f"it has {count} of {wanted} replicas"
@@ -343,7 +346,8 @@ class Planner:
 
     def _relieves(self, source: int, target: int, load: int) -> bool:
         """Returns whether it is worth a handover to shift this load away from an overloaded node."""
-        high, low = self._loads[source], self._loads[target]
+        high = self._loads[source]
+        low = self._loads[target]
         is_overloaded = 0 < self._settings.split_load < high and high > LOAD_GAP * low
         return is_overloaded and TOLERANCE * (high - low) < load < (high - low) / LOAD_GAP
 
@@ -357,7 +361,9 @@ class Planner:
     def _leaders_by_count(self) -> Iterator[Move]:
         """The oracle's work grows with the cluster. It counts as two groups with three nodes, and as more than a node's
         share of the shards with nine. No handover may concentrate a load that matters."""
-        nodes, loads, limit = max(3, len(self._constraints.alive)), self._loads, self._settings.split_load
+        nodes = max(3, len(self._constraints.alive))
+        loads = self._loads
+        limit = self._settings.split_load
         weights = {SYSTEM_SHARD: 0, ORACLE_GROUP: 2 + len(self._state.shards.live) * (nodes - 3) // (6 * nodes)}
         counts = self._led(lambda group: weights.get(group.name, 1))
         for group, source, target in self._handovers(sorted(self._shards, key=lambda each: each.load), counts):

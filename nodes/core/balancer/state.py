@@ -126,8 +126,10 @@ class Constraints:
     def crowding(self, group: GroupState, source: int, node: int) -> tuple[int, int]:
         """Counts the voters besides `source` that share a host with `node`, and those that share a zone."""
         others = [each for each in group.voters if each != source]
-        host, zone = self._hosts.get(node, ""), self._zones.get(node, "")
-        hosts, zones = [self._hosts.get(each) for each in others], [self._zones.get(each) for each in others]
+        host = self._hosts.get(node, "")
+        zone = self._zones.get(node, "")
+        hosts = [self._hosts.get(each) for each in others]
+        zones = [self._zones.get(each) for each in others]
         return hosts.count(host), zones.count(zone)
 
     def places(self, group: GroupState, source: int, nodes: Iterable[int]) -> list[int]:

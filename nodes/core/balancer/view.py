@@ -16,7 +16,8 @@ from txstore.protocol.placement import GroupPlacement, MoveInfo, NodePlacement, 
 
 def placement_view(state: ClusterState, reports: dict[int, NodeReport]) -> PlacementView:
     state = mark_dead(state)
-    membership, constraints = state.membership, Constraints(state)
+    membership = state.membership
+    constraints = Constraints(state)
     findings = list(Planner(replace(state, is_steady=True)).findings())
     groups = sorted(state.groups.values(), key=lambda group: (group.name[0], int(group.name[1:])))
     leaderless = [Obstacle(each.name, "it has no leader, so it cannot move") for each in groups if not each.leader]
@@ -35,7 +36,8 @@ def placement_view(state: ClusterState, reports: dict[int, NodeReport]) -> Place
 
 
 def _node(state: ClusterState, node: int, report: NodeReport | None) -> NodePlacement:
-    found, membership = state.nodes[node], state.membership
+    found = state.nodes[node]
+    membership = state.membership
     live = [each for each in state.groups.values() if each.name != SYSTEM_SHARD and not each.is_retired]
     held = [each for each in live if node in each.voters]
     health = placement.UP if not found.down_ms else placement.DEAD if node in membership.dead else placement.DOWN

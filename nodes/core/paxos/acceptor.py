@@ -79,7 +79,8 @@ class Acceptor:
     def learn_accepted(self, ballot: int, chosen: int) -> None:
         """Marks the entries accepted under `ballot` as chosen, up to the slot that its leader reports as `chosen`. A
         membership change is recorded as chosen before it takes effect, because the old members may then disappear."""
-        slot, changed = self.chosen + 1, 0
+        slot = self.chosen + 1
+        changed = 0
         while slot <= chosen and self.ballots.get(slot) == ballot:
             if self.entries[slot].data.startswith(CONFIG_CHANGE_PREFIX):
                 changed = changed or slot
@@ -194,7 +195,8 @@ class Acceptor:
     # -- internals
     def _record_appended(self) -> None:
         """Records appended entries under their ballot. This must happen before another ballot is promised."""
-        appended, self._unrecorded = self._unrecorded, []
+        appended = self._unrecorded
+        self._unrecorded = []
         while appended:
             taken = self._count_fitting(appended)
             self.outbox.records.append(AcceptRecord(self.promised, appended[:taken]))

@@ -45,7 +45,8 @@ class Learner:
         if not self.has_more():
             return []
         last = self.deliverable()
-        retained, epoch = self._acceptor.entries, self.epoch
+        retained = self._acceptor.entries
+        epoch = self.epoch
         entries = []
         for slot in range(self.delivered + 1, last + 1):
             entry = retained[slot]
@@ -57,7 +58,8 @@ class Learner:
                 self.configuration = newer(self.configuration, Configuration(slot, decode_members(entry.data)))
             entries.append(entry)
         assert epoch >= self.epoch, "the delivered epoch must not decrease"
-        self.delivered, self.epoch = last, epoch
+        self.delivered = last
+        self.epoch = epoch
         return entries
 
     def install(self, applied: LogPosition, config: Configuration | None) -> None:
@@ -70,7 +72,8 @@ class Learner:
         """Returns the members in effect after the chosen prefix, followed by each change that would take effect among
         the consecutive entries `above` that prefix."""
         retained = [self._acceptor.entries[slot] for slot in range(self.delivered + 1, self._acceptor.chosen + 1)]
-        found, epoch = [self.configuration], self.epoch
+        found = [self.configuration]
+        epoch = self.epoch
         for entry in (*retained, *above):
             if entry.epoch < epoch:
                 continue  # this entry is delivered as a no-op

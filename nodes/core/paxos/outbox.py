@@ -59,7 +59,9 @@ class PaxosOutbox:
         self.sends = []
         if self.records:
             self._last_seq += 1
-            effects.records, effects.write_seq, self.records = list[Any](self.records), self._last_seq, []
+            effects.records = list[Any](self.records)
+            effects.write_seq = self._last_seq
+            self.records = []
             self._pending.append((self._last_seq, self._low_slot, ballot))
             self._low_slot = NO_SLOT
         if self.sends_after_sync:

@@ -200,7 +200,8 @@ class PaxosReplica(ReplicatedLog):
             self._take_confirmed(role)
         self._acceptor.write_records(NEVER)
         self._outbox.drain_into(effects, self._acceptor.promised)
-        effects.reads, self._reads = self._reads, []
+        effects.reads = self._reads
+        self._reads = []
         return effects
 
     # -- queries
@@ -413,7 +414,8 @@ class PaxosReplica(ReplicatedLog):
         configurations = self._learner.configurations(reproposed)
         for entry in reproposed:
             self._acceptor.append(entry)
-        chosen, noop_slot = self._acceptor.chosen, self._acceptor.last_slot + 1
+        chosen = self._acceptor.chosen
+        noop_slot = self._acceptor.last_slot + 1
         self._role = Leader(role.ballot, self._me, configurations, self._timing, chosen, noop_slot)
         self._leader = self._me
         self._acceptor.append(Entry(noop_slot, role.ballot, b""))
@@ -491,8 +493,10 @@ class PaxosReplica(ReplicatedLog):
     def _ack_heartbeat(self, heartbeat: Heartbeat) -> None:
         """Answers a heartbeat. A new round is answered at once, because reads wait for it. Other answers wait for this
         node's own heartbeat tick, or for the next heartbeat if this node is slower than its leader."""
-        self._pending_heartbeat, self._last_acked = None, (heartbeat.ballot, heartbeat.round)
-        clock_ms, chosen = self._clocks_ms[self._me], self._learner.deliverable()
+        self._pending_heartbeat = None
+        self._last_acked = (heartbeat.ballot, heartbeat.round)
+        clock_ms = self._clocks_ms[self._me]
+        chosen = self._learner.deliverable()
         deliverable_slot = NO_STORE if self.needs_snapshot else chosen
         self._send(node_of(heartbeat.ballot), HeartbeatReply(*self._last_acked, clock_ms, chosen, deliverable_slot))
 

@@ -101,7 +101,8 @@ class RaftLog:
 
     def batch(self, first: int, max_bytes: int) -> tuple[list[Entry], int]:
         """Returns up to `max_bytes` of entries from `first` on, and their size. The first entry always fits."""
-        begin, size = first - self.first_slot, 0
+        begin = first - self.first_slot
+        size = 0
         for index in range(begin, len(self._entries)):
             more = len(self._entries[index].data)
             if size + more > max_bytes and index > begin:

@@ -59,17 +59,20 @@ class RaftOutbox:
     def collect(self, log: RaftLog) -> LogEffects:
         """Returns the collected effects, with a new write_seq if there are records. The caller adds the entries."""
         effects = LogEffects(sends=self.sends, reads=self.reads)
-        self.sends, self.reads = [], []
+        self.sends = []
+        self.reads = []
         self._collect_records(effects, log)
         if effects.write_seq or self.durable_seq == self.last_seq:
-            effects.sends_after_sync, self.sends_after_sync = self.sends_after_sync, []
+            effects.sends_after_sync = self.sends_after_sync
+            self.sends_after_sync = []
         return effects
 
     def _collect_records(self, effects: LogEffects, log: RaftLog) -> None:
         write_seq = self.last_seq + 1
         if self.hard_state is not None:
             effects.records.append(self.hard_state)
-            self.hard_state, self._hard_state_seq = None, write_seq
+            self.hard_state = None
+            self._hard_state_seq = write_seq
         if self.compacted is not None:
             effects.records.append(self.compacted)
             self.compacted = None

@@ -89,7 +89,8 @@ class RaftReplica(ReplicatedLog):
         self.log = RaftLog()
         self._joined: ReplicaAdded | None = None  # This is None for an initial member.
         self.outbox = RaftOutbox()
-        self.term, self.vote = 0, NO_VOTE
+        self.term = 0
+        self.vote = NO_VOTE
         self.commit_index = self.delivered_slot = applied.slot
         self.now = self.clock_ms = 0
         self._leader: int | None = None
@@ -108,8 +109,10 @@ class RaftReplica(ReplicatedLog):
 
     def _recover(self, records: list[Any], applied: LogPosition, config: Configuration) -> None:
         recovered = _read_journal(records, config)
-        self.log, self._joined = recovered.log, recovered.joined
-        self.term, self.vote = recovered.term, recovered.vote
+        self.log = recovered.log
+        self._joined = recovered.joined
+        self.term = recovered.term
+        self.vote = recovered.vote
         self.commit_index = max(applied.slot, self.log.base.slot)
         if not self.needs_snapshot and not self.log.has(*applied):
             # The process installed a copied store, and stopped before the log had recorded that.
@@ -148,7 +151,8 @@ class RaftReplica(ReplicatedLog):
             assert term > self.term or not self.is_leader, "a term has one leader"
             self.become_follower(term, sender)
         assert self._leader in (None, sender), "a term has one leader"
-        self._leader, self.pre_votes = sender, 0
+        self._leader = sender
+        self.pre_votes = 0
         self.on_contact(sender, 0)
         return True
 
@@ -176,7 +180,8 @@ class RaftReplica(ReplicatedLog):
 
     def on_contact(self, peer: int, ago_ticks: int) -> None:
         """Learns that `peer` still led or followed this replica at that time. This only moves timers."""
-        role, at = self.role, self.now - ago_ticks
+        role = self.role
+        at = self.now - ago_ticks
         if isinstance(role, Leader):
             if peer in role.peers:
                 role.peers[peer].last_contact = max(role.peers[peer].last_contact, at)
@@ -218,7 +223,9 @@ class RaftReplica(ReplicatedLog):
     def _missing_entries(self, candidate: int, message: RequestPreVote) -> Append | None:
         """A replica that cannot lead passes its longer log on, because it would otherwise block every election that
         needs its vote. A candidate whom these entries remove is of more use without them."""
-        log, slot, epoch = self.log, message.last_slot, message.last_epoch
+        log = self.log
+        slot = message.last_slot
+        epoch = message.last_epoch
         is_removed = log.configuration.slot > slot and candidate not in self.members.voters
         if self.may_campaign or is_removed or slot >= log.last_slot or not log.has(slot, epoch):
             return None
@@ -310,7 +317,8 @@ class RaftReplica(ReplicatedLog):
 
     def _deliver(self) -> list[Entry]:
         """Returns the entries that have become deliverable since the last drain."""
-        first, self.delivered_slot = self.delivered_slot + 1, self.deliverable_slot
+        first = self.delivered_slot + 1
+        self.delivered_slot = self.deliverable_slot
         return self.log.between(first, self.delivered_slot)
 
     def needs_drain(self) -> bool:
@@ -395,7 +403,8 @@ class RaftReplica(ReplicatedLog):
 
     @property
     def majority_clock_ms(self) -> int:
-        clocks, me = self._clocks, self.me
+        clocks = self._clocks
+        me = self.me
         return self.majority_of(
             [self.clock_ms if voter == me else clocks.get(voter, 0) for voter in self.members.voters]
         )
@@ -421,7 +430,8 @@ class RaftReplica(ReplicatedLog):
         members = self.log.configuration.members
         if members is not self.members:
             self.members = members
-            self.is_voter, self._quorum = self.me in members.voters, members.quorum
+            self.is_voter = self.me in members.voters
+            self._quorum = members.quorum
             if isinstance(self.role, Leader):
                 self.role.on_members()
 
@@ -505,7 +515,8 @@ class RaftReplica(ReplicatedLog):
         role.start()
 
     def _set_hard_state(self, term: int, vote: int) -> None:
-        self.term, self.vote = term, vote
+        self.term = term
+        self.vote = vote
         self.outbox.hard_state = HardState(term, vote)
 
 
@@ -624,14 +635,17 @@ class Follower(Role):
         return self._matched_slot != _NONE or self._is_reply_due
 
     def flush(self) -> None:
-        replica, leader = self.replica, self.replica.leader
+        replica = self.replica
+        leader = self.replica.leader
         if leader is None:
             return
         if self._is_reply_due:
             slot = NO_STORE if replica.needs_snapshot else replica.deliverable_slot
             reply = HeartbeatReply(replica.term, self._pending_round, replica.clock_ms, slot)
             replica.outbox.reply(leader, reply)
-            self._acked_round, self._pending_round, self._is_reply_due = self._pending_round, _NONE, False
+            self._acked_round = self._pending_round
+            self._pending_round = _NONE
+            self._is_reply_due = False
         if self._matched_slot != _NONE:
             replica.outbox.sends_after_sync.append((leader, Appended(replica.term, self._matched_slot)))
             self._matched_slot = _NONE
@@ -731,7 +745,8 @@ class PreCandidate(Campaign):
 
     def _extend_log(self, missing: Append) -> None:
         """Begins again with the longer log, whose members may differ. Only a leader may replace entries."""
-        replica, log = self.replica, self.replica.log
+        replica = self.replica
+        log = self.replica.log
         if (missing.prev_slot, missing.prev_epoch) == (log.last_slot, log.last_epoch):
             log.extend(missing.entries)
             replica.update_members()
@@ -745,7 +760,8 @@ class PreCandidate(Campaign):
             self.replica.become_follower(self.replica.term, None)
 
     def _request(self, peer: int) -> None:
-        replica, log = self.replica, self.replica.log
+        replica = self.replica
+        log = self.replica.log
         request = RequestPreVote(replica.term + 1, log.last_slot, log.last_epoch, self._wants_entries)
         replica.outbox.sends.append((peer, request))
 
@@ -782,7 +798,8 @@ class Candidate(Campaign):
             self.replica.become_leader()
 
     def _request(self, peer: int) -> None:
-        replica, log = self.replica, self.replica.log
+        replica = self.replica
+        log = self.replica.log
         request = RequestVote(replica.term, log.last_slot, log.last_epoch, self._transfer)
         replica.outbox.sends_after_sync.append((peer, request))
 
@@ -824,7 +841,8 @@ class Leader(Role):
 
     def on_members(self) -> None:
         """Updates the peers after a membership change."""
-        replica, old = self.replica, self.peers
+        replica = self.replica
+        old = self.peers
         members = replica.members
         self.peers = {
             peer: old.get(peer) or Progress(replica.log.last_slot + 1, replica.now)
@@ -857,7 +875,8 @@ class Leader(Role):
 
     def reconfigure(self, members: Members) -> int:
         """Appends a membership change. Raises ChangeRefused if it is unsafe or the previous one is not chosen."""
-        replica, log = self.replica, self.replica.log
+        replica = self.replica
+        log = self.replica.log
         if self._transfer_to is not None:
             raise NotLeader(self._transfer_to)
         if replica.commit_index < max(self.noop_slot, log.configuration.slot):
@@ -895,7 +914,8 @@ class Leader(Role):
 
     # -- events
     def tick(self) -> None:
-        now, timing = self.replica.now, self.replica.timing
+        now = self.replica.now
+        timing = self.replica.timing
         silent_since = now - timing.leader_timeout
         active = 1 + sum([progress.last_contact > silent_since for progress in self._voting])
         if active < self.replica.members.quorum:
@@ -1030,7 +1050,8 @@ class Leader(Role):
 
     def _send_limit(self, progress: Progress) -> int | None:
         """Returns the byte limit of the next Append, 0 for an empty probe, or None if nothing should be sent."""
-        timing, log = self.replica.timing, self.replica.log
+        timing = self.replica.timing
+        log = self.replica.log
         if progress.probing:
             if progress.probe_sent:
                 return None
@@ -1047,7 +1068,8 @@ class Leader(Role):
         return min(free_window, timing.max_batch_bytes)
 
     def _append_message(self, first: int, max_bytes: int) -> tuple[Append, int]:
-        replica, log = self.replica, self.replica.log
+        replica = self.replica
+        log = self.replica.log
         entries, size = log.batch(first, max_bytes) if max_bytes else ([], 0)
         return Append(replica.term, first - 1, log.epoch_at(first - 1), entries, replica.commit_index), size
 
@@ -1083,7 +1105,8 @@ class Leader(Role):
         return self.replica.now - progress.last_contact < self.replica.timing.election_min
 
     def _advance_commit(self) -> None:
-        replica, log = self.replica, self.replica.log
+        replica = self.replica
+        log = self.replica.log
         matches = [progress.match_slot for progress in self._voting]
         slot = replica.majority_of([log.durable_slot, *matches])
         if slot >= self.noop_slot:
@@ -1095,7 +1118,8 @@ def is_malformed_append(message: Append) -> bool:
     entries = message.entries
     if not entries:
         return False
-    first, last = entries[0], entries[-1]
+    first = entries[0]
+    last = entries[-1]
     follows = first.slot == message.prev_slot + 1 and first.epoch >= message.prev_epoch
     return not follows or last.slot != message.prev_slot + len(entries) or last.epoch > message.term
 
@@ -1127,7 +1151,8 @@ def _read_journal(records: list[Any], config: Configuration) -> PersistentState:
         elif isinstance(record, HardState):
             if record.term < state.term:
                 raise Corrupt(f"term {record.term} is recorded after term {state.term}")
-            state.term, state.vote = record.term, record.vote
+            state.term = record.term
+            state.vote = record.vote
         elif isinstance(record, Compacted):
             if record.emptied:
                 state.log.truncate(state.log.first_slot)

@@ -98,7 +98,8 @@ class DeadlockDetector:
         self._repeated = set()
 
     def _break(self, cycle: Cycle) -> None:
-        host, remedy = self._host, _remedy(cycle, 0)
+        host = self._host
+        remedy = _remedy(cycle, 0)
         for _, edges in self._reports.values():
             self._remedied.update([(edge, host.now) for edge in edges if edge.waiter == cycle[0].waiter])
         if remedy != ABORT:  # a member that gives way keeps its place in the queue, so the winner must pass it
@@ -148,7 +149,8 @@ def _any_cycle(graph: dict[bytes, dict[bytes, WaitEdge]]) -> Cycle:
 
 def _remedy(cycle: Cycle, at: int) -> int:
     """Returns the cheapest way in which the waiter of this edge can break the cycle."""
-    own, incoming = cycle[at], cycle[at - 1]
+    own = cycle[at]
+    incoming = cycle[at - 1]
     if own.kind == QUEUE:
         return SKIP_QUEUE
     if own.kind == NAMED_LOCK:

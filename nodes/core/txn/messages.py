@@ -36,11 +36,15 @@ from txstore.protocol import ids
 
 # `Execute.finish` takes these values. KEEP_OPEN keeps locks and images in memory for the next step. CONFIRM
 # ends, without an entry, a transaction that wrote on no shard.
-COMMIT, PREPARE, KEEP_OPEN, CONFIRM = 1, 2, 3, 4
+COMMIT = 1
+PREPARE = 2
+KEEP_OPEN = 3
+CONFIRM = 4
 
 # `Execute.restart` takes these values. RELEASE gives up the locks of the statement. AWAIT then requests the locks that
 # it was waiting for, so that a real deadlock stays visible, and the statement does not run into the same wait again.
-RELEASE, AWAIT = 1, 2
+RELEASE = 1
+AWAIT = 2
 
 # `Refused.cause` takes these values. Only after NOT_LEADER may a duplicate of the Execute still run elsewhere.
 NOT_LEADER, WOUNDED, TIMED_OUT, STALE, FAILED, ENDED, BUSY, TXN_TOO_OLD, BEHIND, DEADLOCK, RETIRED = range(1, 12)

@@ -48,7 +48,8 @@ class Authorizer:
         if self._version != self._catalog.version or len(self._contexts) > MAX_CONTEXTS:
             self._version = self._catalog.version
             self._roles = self._roles.following(self._catalog.table(ROLES_ENTRY))
-            self._contexts, self._used = {}, None
+            self._contexts = {}
+            self._used = None
 
     def assign_roles(self, statements: list[Statement], user: int) -> int:
         """Completes their contexts, and returns the lowest access level of their roles. Raises BadRequest."""
@@ -124,7 +125,8 @@ class Authorizer:
 
     def check_feed(self, table: TableDef, request: ChangesRequest) -> None:
         """A feed needs SELECT on the whole table, and USAGE on its schema. Raises BadRequest."""
-        role, lookup = self.connect(request.user, request.role_id, request.database), self._catalog.table
+        role = self.connect(request.user, request.role_id, request.database)
+        lookup = self._catalog.table
         database = require_database(lookup, request.database)
         schemas = [each for each in map(lookup, table.depends_on) if each is not None and each.kind == SCHEMA]
         for each in [*(schemas or [public_schema(lookup, database_def(database).namespace)]), table]:

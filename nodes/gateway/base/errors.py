@@ -45,7 +45,11 @@ CAUSES = {
     WOUNDED: "wounded", TIMED_OUT: LOCK_TIMED_OUT, STALE: "table_changed",
     ENDED: "ended", BUSY: "busy", TXN_TOO_OLD: "too_late", DEADLOCK: "deadlock", RETIRED: "split",
 }  # fmt: skip
-UNANSWERED, KEY_TAKEN, ROLLED_BACK, IDLE = "unanswered", "key_taken", "rolled_back", "idle"  # the gateway's causes
+# the gateway's causes
+UNANSWERED = "unanswered"
+KEY_TAKEN = "key_taken"
+ROLLED_BACK = "rolled_back"
+IDLE = "idle"
 _PLAN_AGAIN = "try again, which plans it afresh"
 
 

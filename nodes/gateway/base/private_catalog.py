@@ -17,7 +17,8 @@ from nodes.sql.schema import NO_LAYER, TABLE, CatalogLayer, Change, TableDef, Ta
 from txstore.errors import TooLarge
 
 MAX_LAYER_BYTES = 4 << 20  # each task of a worker carries them, and `s0` applies them in one turn of its event loop
-CACHED_PLANS, CACHED_BYTES = 200, 256 << 10
+CACHED_PLANS = 200
+CACHED_BYTES = 256 << 10
 
 
 class PrivateCatalog:

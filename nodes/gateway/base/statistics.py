@@ -28,10 +28,16 @@ from txstore.protocol.workload import (
     StatisticsPeriod,
 )
 
-PERIOD_TICKS, MAX_PERIODS, PERIODS_PER_RESPONSE = 200, 30, 6
-MAX_TEXTS, MAX_TEXTS_PER_USER = 300, 100
+PERIOD_TICKS = 200
+MAX_PERIODS = 30
+PERIODS_PER_RESPONSE = 6
+MAX_TEXTS = 300
+MAX_TEXTS_PER_USER = 100
 MAX_SHARD_COUNTERS = 1_000
-MAX_TRACKED_KEYS, KEYS_REPORTED, KEY_BYTES, MAX_SAMPLED_LOCKS = 512, 20, 200, 8
+MAX_TRACKED_KEYS = 512
+KEYS_REPORTED = 20
+KEY_BYTES = 200
+MAX_SAMPLED_LOCKS = 8
 
 
 class StatementStatistics:
@@ -39,7 +45,9 @@ class StatementStatistics:
 
     def __init__(self, node: int, boot: int, table_of: TableOf) -> None:
         self.current: dict[bytes, list[BoundStatement]] = {}
-        self._node, self._period_id, self._table_of = node, boot << 32, table_of
+        self._node = node
+        self._period_id = boot << 32
+        self._table_of = table_of
         self._closed: deque[tuple[int, StatisticsPeriod]] = deque(maxlen=MAX_PERIODS)
         self._statements: dict[str, StatementCounts] = {}
         self._texts_of_user: Counter[int] = Counter()
@@ -77,7 +85,9 @@ class StatementStatistics:
             statements = list(self._statements.values())
             period = StatisticsPeriod(self._node, self._period_id, statements, self._loads(), self._hot_keys())
             self._closed.append((now, period))
-            self._statements, self._shards, self._keys = {}, {}, {}
+            self._statements = {}
+            self._shards = {}
+            self._keys = {}
             self._texts_of_user.clear()
 
     def periods(self, after: int, now: int) -> list[StatisticsPeriod]:

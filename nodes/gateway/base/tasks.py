@@ -30,9 +30,11 @@ class Future(Generic[T]):
     def resolve(self, result: Any = None, error: StoreError | None = None) -> None:
         """Continues the waiting task. Only the first call counts."""
         if not self.is_done:
-            self.is_done, self._result = True, result if error is None else error
+            self.is_done = True
+            self._result = result if error is None else error
             self.cancellers.clear()
-            waiter, self.waiter = self.waiter, None
+            waiter = self.waiter
+            self.waiter = None
             if waiter is not None:
                 waiter.step()
 

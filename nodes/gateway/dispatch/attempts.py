@@ -78,7 +78,8 @@ class AttemptRegistry:
     def has_recent_timestamp(self) -> bool:
         """Returns whether an id may be generated without `fetch_timestamp`. While requests keep coming, it prefetches
         for them."""
-        now, half_max_age = self._host.now, self._host.constants.txn_age_max_ms // (2 * TICK_MS)
+        now = self._host.now
+        half_max_age = self._host.constants.txn_age_max_ms // (2 * TICK_MS)
         if now - self._fetched_at >= min(TIMESTAMP_TTL_TICKS, half_max_age):
             return False
         if now - self._requested_at >= PREFETCH_TICKS:
@@ -102,7 +103,8 @@ class AttemptRegistry:
 
         A group that this node leads saves a round trip. Other nodes take the groups in turn, each for a whole tick, so
         that their requests share frames."""
-        host, groups = self._host, ids.coordinator_groups(self._host.coordinators)
+        host = self._host
+        groups = ids.coordinator_groups(self._host.coordinators)
         for group in groups:
             if host.leader_of(group) == host.node:
                 return group

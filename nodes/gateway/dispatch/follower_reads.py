@@ -34,9 +34,12 @@ from nodes.gateway.base.host import GatewayHost
 from nodes.sql.schema import Fragment
 
 KEEP_POLLING_TICKS = 200  # the node keeps polling a shard's leader for this long after the last read
-MIN_POLL_TICKS, MAX_POLL_TICKS = 4, 40  # bounds of the polling interval, which is a quarter of the allowed staleness
+# bounds of the polling interval, which is a quarter of the allowed staleness
+MIN_POLL_TICKS = 4
+MAX_POLL_TICKS = 40
 REMOTE_TIMEOUT_TICKS = 20
-MAX_CLOSED, MAX_FETCHES = 8, 32
+MAX_CLOSED = 8
+MAX_FETCHES = 32
 
 
 class StalenessBound(NamedTuple):
@@ -124,7 +127,8 @@ class ClosedTimestamps:
 
     def _fetch_timestamp(self) -> None:
         host = self._host
-        self._is_fetching, self._fetched_at = True, host.now
+        self._is_fetching = True
+        self._fetched_at = host.now
         fetched_ms = host.env.monotonic_ms()
 
         def on_timestamp(ts: int) -> None:

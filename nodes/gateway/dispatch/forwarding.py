@@ -21,7 +21,10 @@ MAX_RESPONSES = 1_000
 
 class _ForwardedCall:
     def __init__(self, node: int, request: ForwardRequest, deadline: int, callback: Respond) -> None:
-        self.node, self.request, self.deadline, self.callback = node, request, deadline, callback
+        self.node = node
+        self.request = request
+        self.deadline = deadline
+        self.callback = callback
         self.sent_at = 0
 
 

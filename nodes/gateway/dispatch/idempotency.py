@@ -65,7 +65,8 @@ class IdempotencyKey:
             message = "this key belongs to another request, which was committed; nothing happened now: use a new key"
             return KeyReused(message, transaction=self.text)
         shards, results = _result_decoder.decode(record.result) if record.result else ([], [])
-        id, ts = ids.to_text(record.txn), record.commit_ts
+        id = ids.to_text(record.txn)
+        ts = record.commit_ts
         return Reply(id, COMMITTED, ts, 1, shards, results, ts, results_lost=not record.result, repeated=True)
 
 

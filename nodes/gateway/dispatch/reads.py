@@ -196,7 +196,8 @@ class LeaderRead:
             self._read_now(shard)
 
     def _read_now(self, shard: str) -> None:
-        local, host = self._local, self._host
+        local = self._local
+        host = self._host
         if self.is_done:
             return
         rows = None if local is None else local.read(shard, self._parts[shard].fragments, self._ts)

@@ -357,7 +357,8 @@ class TxnStatusRpc(Rpc):
         return message.state != ""
 
     def on_response(self, message: TxnStatusResponse) -> None:
-        text, outcome = ids.to_text(message.txn), OUTCOMES.get(message.state, UNKNOWN)
+        text = ids.to_text(message.txn)
+        outcome = OUTCOMES.get(message.state, UNKNOWN)
         status = TxnStatus(
             text, message.state, outcome, message.commit_ts, message.reason, known_since=message.known_since
         )
@@ -385,7 +386,8 @@ class GatewayStatusRpc(Rpc):
         self._sent_at = self._host.now
 
     def tick(self) -> None:
-        host, origin = self._host, ids.node_name(self._origin)
+        host = self._host
+        origin = ids.node_name(self._origin)
         if not host.is_connected(self._origin):
             self._end_undecided(f"{origin}, which issued the id, is not connected to {ids.node_name(host.node)}")
         elif host.now >= self._deadline:

@@ -41,7 +41,8 @@ _LEADERSHIP_PROBE = Fragment(0, "", [], [(0, 0)], [], writes=False, point=True)
 NO_OP = Fragment(0, "", [], [], [], writes=False, point=True)
 
 T = TypeVar("T")
-MAX_EVENT_BYTES, FIRED_BYTES = 64 << 20, 256 << 10
+MAX_EVENT_BYTES = 64 << 20
+FIRED_BYTES = 256 << 10
 MAX_DEFERRED_BYTES = 128 << 20  # of the keys that wait for a check; about 25 million integers
 MAX_ROUNDS_AT_ONCE = 8  # later rounds of a snapshot are messages, so that the driver can interrupt a long chain
 MAX_REFRESHED_RANGES = 1_000  # the event loop of a shard compares this many
@@ -103,13 +104,18 @@ class SnapshotAccess:
         self.txn = b""  # see SnapshotRead
         self.shards: set[str] = set()
         self._rounds = 0
-        self._reads, self._user, self._as_of, self._staleness = reads, user, as_of, staleness
+        self._reads = reads
+        self._user = user
+        self._as_of = as_of
+        self._staleness = staleness
 
     async def run(self, parts: FragmentsByShard, deadline: int) -> Rows:
-        as_of, staleness = self._as_of, self._staleness
+        as_of = self._as_of
+        staleness = self._staleness
         if self.ts:
             assert self.mode != LATEST, "the timestamp of the latest rows serves only one round"
-            as_of, staleness = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None), None
+            as_of = AsOf(ts=self.ts, is_recent=as_of is None and staleness is None)
+            staleness = None
         self._rounds += 1
         rows = self._reads.read_at_once(parts, self.ts) if 1 < self._rounds <= MAX_ROUNDS_AT_ONCE and self.ts else {}
         if others := {shard: fragments for shard, fragments in parts.items() if shard not in rows}:
@@ -129,7 +135,8 @@ class SnapshotAccess:
         """Lets the next round take a fresh snapshot, and returns whether it can."""
         if not self.can_restart:
             return False
-        self.ts, self._staleness = 0, None
+        self.ts = 0
+        self._staleness = None
         return True
 
 
@@ -456,8 +463,11 @@ class LockingAccess:
         """Removes and returns the first events that are due, as many as one run can fire."""
         if self.triggers is None:
             return None
-        statement, total = self.triggers.statement, self.triggers.size
-        due, kept, size = list[TriggerEvent](), list[TriggerEvent](), 0
+        statement = self.triggers.statement
+        total = self.triggers.size
+        due = list[TriggerEvent]()
+        kept = list[TriggerEvent]()
+        size = 0
         events = self.events
         for at, each in enumerate(events):
             if size >= FIRED_BYTES:

@@ -33,7 +33,8 @@ from txstore.protocol.requests import Result
 
 SAVEPOINT = "bound plan".ljust(64)  # no client can use so long a name
 # A search that falls back has read rows in vain. After this many in a row, only every 16th run tries its operators.
-MAX_FALLBACKS, RETRY_EVERY = 3, 16
+MAX_FALLBACKS = 3
+RETRY_EVERY = 16
 UNIQUE_VIOLATION = "23505"
 VALUE_ERRORS = ("02", "0A", "22", "23", "53", "54")  # classes of SQLSTATEs; "02" is a guard's `expect_rows`
 
@@ -156,7 +157,8 @@ async def draw(
 
 def drawn_values(gathered: GatherStatement) -> list[Effect]:
     """Returns the last value that a bound INSERT has taken from each sequence, in the order of its draws."""
-    plan, found = gathered.plan, list[Effect]()
+    plan = gathered.plan
+    found = list[Effect]()
     draws = plan.bound_plan.draws if isinstance(plan.bound_plan, BoundInsert) else []
     for at in list(dict.fromkeys(draws[::-1]))[::-1]:
         sequence, count = plan.sequences[at]

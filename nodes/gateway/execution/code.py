@@ -77,7 +77,9 @@ class CodeExecutor(ExternalExecutor):
     async def _run_at_any_size(self) -> GatherResult:
         try:
             work = self._work(True, self._bound.is_explained, b"")
-            has_files, key, footprints = False, self._footprint_key(), self._gateway.footprints
+            has_files = False
+            key = self._footprint_key()
+            footprints = self._gateway.footprints
             self._discovery.footprint = footprint = footprints.get(key)
             if footprint is not None:
                 await self._anticipate(footprint)
@@ -141,7 +143,9 @@ class CodeExecutor(ExternalExecutor):
 
     def _footprint_key(self) -> bytes:
         """Is the same for statements that differ only in their values, or empty if no footprint would help."""
-        bound, gathered, access = self._bound, self._gathered, self._reads.access
+        bound = self._bound
+        gathered = self._gathered
+        access = self._reads.access
         if bound.reads_only or gathered.unused or not isinstance(access, LockingAccess):
             return b""
         if access.catalog is not None or access.sequences:
@@ -166,10 +170,12 @@ class CodeExecutor(ExternalExecutor):
         if run.found.is_stale:
             raise StalePlan(0)
         if (run.plan.sequences, run.plan.sets_sequences) != (self._plan.sequences, self._plan.sets_sequences):
-            self._gathered.unused, self._ranges = {**(self._gathered.unused or {}), **ranges.blocks()}, None
+            self._gathered.unused = {**(self._gathered.unused or {}), **ranges.blocks()}
+            self._ranges = None
         self._plan = self._gathered.plan = run.plan
         self._scan_count += len(run.plan.scans)
-        self._gathered.entries, self._discovery = run.entries, run.discovery
+        self._gathered.entries = run.entries
+        self._discovery = run.discovery
         self._reads.rely_on([(id, version) for _, id, version in run.entries])
         if task.discovery.footprint is not None and run.is_complete:  # the worker may have added sequences
             (await self._sequence_ranges()).starts = run.seq_starts
@@ -181,7 +187,8 @@ class CodeExecutor(ExternalExecutor):
     async def _needs_another(self, run: CodeResult) -> bool:
         """Values of sequences are taken last, so that a run on too few rows uses up none, and they rise in the order
         in which statements get their locks."""
-        found, discovery = run.found, self._discovery
+        found = run.found
+        discovery = self._discovery
         self._require_writing(run.writes_at_once)
         self._limit_lock_waits(run.lock_timeout_ms)
         has_new_marks = self._follow_search(run)
@@ -229,16 +236,19 @@ class CodeExecutor(ExternalExecutor):
 
     def _end_peeking(self) -> bool:
         """Returns whether SKIP LOCKED needs another run: with all free rows, or with only those that it has locked."""
-        discovery, wanted = self._discovery, self._wanted
+        discovery = self._discovery
+        wanted = self._wanted
         self._wanted = {}
         if any(count > 0 or table not in discovery.peeked for table, count in wanted.items()):
             discovery.peeks_all = True
             return True
-        peeked, discovery.peeked = discovery.peeked, {}
+        peeked = discovery.peeked
+        discovery.peeked = {}
         return bool(peeked)
 
     async def _finish(self, run: CodeResult) -> GatherResult:
-        found, access = run.found, self._reads.access
+        found = run.found
+        access = self._reads.access
         if self._discovery.is_replayed:
             found.seq_states = []
             found.effects = [each for each in found.effects if each.kind not in (NEXTVAL, SETVAL, NOTIFY)]
@@ -351,18 +361,21 @@ class CodeExecutor(ExternalExecutor):
     async def _lock_peeked(self, plans: list[ReadPlan]) -> bool:
         """Returns whether it has got any row, and none has changed. A changed row may have other partners in a join, so
         all scans must be read again."""
-        total, has_changed = 0, False
+        total = 0
+        has_changed = False
         for plan, fetched in zip(plans, await self._add_rows(plans), strict=True):
             count = 0 if fetched is None else len(fetched.packed)
             total += count
             if (table := self._position(plan.table.id)) in self._wanted:
                 self._wanted[table] -= count
             if fetched is None or await self._reads.compute(NewRows(plan.table, self._peeked[table], fetched.packed)):
-                self._known, has_changed = set(), True
+                self._known = set()
+                has_changed = True
         return total > 0 and not has_changed
 
     def _add_peeked(self, at: int, fetched: Fetched) -> None:
-        scan, peeked = self._plan.scans[at], self._discovery.peeked
+        scan = self._plan.scans[at]
+        peeked = self._discovery.peeked
         if scan.wait == SKIP_LOCKED and fetched.packed and scan.table not in self._complete:
             peeked[scan.table] = scan, (peeked[scan.table][1] if scan.table in peeked else []) + fetched.packed
             self._has_new_rows = True

@@ -85,7 +85,8 @@ async def notifying_statements(gateway: Services, access: LockingAccess, deadlin
 
 def emptying_statements(gateway: Services, access: LockingAccess) -> list[Statement]:
     """Returns the statement for ON COMMIT DELETE ROWS, if such a table may have rows."""
-    private, context = access.catalog, access.temp_context
+    private = access.catalog
+    context = access.temp_context
     if context is None:
         return []
     tables = [gateway.catalog.table_of(id) if private is None else private.table_of(id) for _, id in access.written]

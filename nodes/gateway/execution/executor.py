@@ -76,13 +76,11 @@ class Executor:
     """Runs statements for `user` until the tick `deadline`. `catalog_ts` is as in `StatementProcessor.plan`."""
 
     def __init__(self, gateway: Services, access: ShardAccess, user: int, deadline: int, catalog_ts: int = 0) -> None:
-        self._gateway, self._access, self._user, self._deadline, self._catalog_ts = (
-            gateway,
-            access,
-            user,
-            deadline,
-            catalog_ts,
-        )
+        self._gateway = gateway
+        self._access = access
+        self._user = user
+        self._deadline = deadline
+        self._catalog_ts = catalog_ts
         self._searches: TxnSnapshotAccess | None = None  # while it searches IN_SNAPSHOT
         self._running: Statement | None = None  # deferred triggers see its session
         self._may_replay = False
@@ -126,7 +124,8 @@ class Executor:
     async def _indirect(self, number: int, bound: BoundStatement) -> Results:
         if bound.description is not None:
             return [Result(list(bound.columns), description=bound.description)]
-        gathered, access = bound.gathered, self._access
+        gathered = bound.gathered
+        access = self._access
         reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
         reads.rely_on_plan(bound)
         reads.searches = self._searches
@@ -172,8 +171,10 @@ class Executor:
                     plan, last.values[-CLOCKS:], [], session=last.session, statement_us=last.statement_us
                 )
                 if (running := self._running) is not None and running.session:
-                    gathered.session, plan.times = running.session, running.times
-                    path, temp_schema = running.context.search_path, running.context.temp_schema
+                    gathered.session = running.session
+                    plan.times = running.times
+                    path = running.context.search_path
+                    temp_schema = running.context.temp_schema
                     plan.context = msgspec.structs.replace(plan.context, search_path=path, temp_schema=temp_schema)
                 reads = ShardReads(self._gateway.statements, access, self._user, self._deadline)
                 reads.searches = self._searches
@@ -382,7 +383,8 @@ class Executor:
         await access.flush(self._deadline)
         if access.events:
             fired = await self._fire_at_commit(access)
-            access.notices, access.fired_effects = fired.notices, fired.effects
+            access.notices = fired.notices
+            access.fired_effects = fired.effects
         try:
             checking = partial(access.as_statement, partial(reads.check, access.deferred), self._deadline)
             await access.with_verified_errors(across_splits(self._gateway.host, checking), self._deadline)

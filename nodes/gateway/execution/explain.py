@@ -21,7 +21,8 @@ from nodes.sql.schema import Fragment
 from nodes.sql.values import types
 from txstore.protocol.requests import Result
 
-MAX_LINES, MAX_CHARACTERS = 500, 300
+MAX_LINES = 500
+MAX_CHARACTERS = 300
 
 
 def gathered(reads: ShardReads, bound: BoundStatement, evaluated: msgspec.Raw) -> Result:
@@ -46,7 +47,8 @@ async def direct(
     reads: ShardReads, bound: BoundStatement, run: Callable[[list[BoundStatement]], Awaitable[Rows]]
 ) -> Result:
     """Explains a statement that the shards run themselves."""
-    counts, title = {}, f"The shards run the {bound.kind.upper()}"
+    counts = {}
+    title = f"The shards run the {bound.kind.upper()}"
     time_ms = 0.0
     if all(fragment.snapshot_sql for fragment in bound.fragments.values()):
         begun = reads.statements.clock_us()

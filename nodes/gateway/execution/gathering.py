@@ -89,13 +89,11 @@ class GatherExecutor:
         gathered: GatherStatement,
         catalog_ts: int,
     ) -> None:
-        self._gateway, self._reads, self._bound, self._gathered, self._catalog_ts = (
-            gateway,
-            reads,
-            bound,
-            gathered,
-            catalog_ts,
-        )
+        self._gateway = gateway
+        self._reads = reads
+        self._bound = bound
+        self._gathered = gathered
+        self._catalog_ts = catalog_ts
         self._plan = gathered.plan
         max_rows = gateway.host.constants.gather_rows if gathered.page is None else 0
         self._context = ReadContext(number, gateway.host.shards, max_rows=max_rows)
@@ -146,7 +144,9 @@ class GatherExecutor:
         return found
 
     async def _run_at_any_size(self) -> GatherResult:
-        cache, bound, reads = self._gateway.table_cache, self._bound, self._reads
+        cache = self._gateway.table_cache
+        bound = self._bound
+        reads = self._reads
         may_use_cache = self._may_use_cache()
         found = await self._on_cached_tables() if may_use_cache and cache.was_large(bound.text) else None
         if found is not None:
@@ -199,7 +199,8 @@ class GatherExecutor:
         return isinstance(self._reads.access, SnapshotAccess) and self._gathered.page is None and not is_locking
 
     async def _on_cached_tables(self) -> GatherResult | None:
-        cache, reads = self._gateway.table_cache, self._reads
+        cache = self._gateway.table_cache
+        reads = self._reads
         if not (copies := cache.copies_for(self._plan)):
             return None
         work = self._work(is_last=True, explains=self._bound.is_explained, prior_result=b"")
@@ -220,7 +221,8 @@ class GatherExecutor:
         return found
 
     def _inherit_priority(self) -> AbstractContextManager[None]:
-        access, ids = self._reads.access, [sequence.id for sequence, _ in self._plan.sequences]
+        access = self._reads.access
+        ids = [sequence.id for sequence, _ in self._plan.sequences]
         if not ids or not isinstance(access, LockingAccess):
             return nullcontext()
         return self._gateway.sequences.inherit_priority(ids, access)
@@ -256,7 +258,8 @@ class GatherExecutor:
 
     async def _in_pages(self) -> GatherResult:
         """Runs a write for one page of rows after the other, so that no process needs memory for all of them."""
-        paged_scan, prior_result = self._plan.paged_scan, b""
+        paged_scan = self._plan.paged_scan
+        prior_result = b""
         table = self._plan.tables[self._plan.scans[paged_scan].table].table
         pages = TablePages(table, (0, *self._context.shards.live), PAGE_ROWS)
         while True:
@@ -285,16 +288,20 @@ class GatherExecutor:
 
     async def _gather(self, limited: int, limit: int, pages: TablePages | None = None) -> dict[int, Fetched]:
         """Returns the rows of each scan. The scan `limited` gets only `limit` rows: the first ones, or a page."""
-        plan, found = self._plan, dict[int, Fetched]()
+        plan = self._plan
+        found = dict[int, Fetched]()
         for scans in plan.rounds:
             plans = []
             for at in scans:
                 locate = self._locate(at, found)
                 if at == limited and pages is not None:
-                    locate.limit, locate.after = limit, pages.after
+                    locate.limit = limit
+                    locate.after = pages.after
                     locate.stored = locate.stored if pages.is_first_try else IndexedTable(locate.stored.table)
                 elif at == limited and plan.top_n is not None:
-                    locate.limit, locate.order, locate.is_full_order = limit, plan.top_n.order, plan.top_n.is_full_order
+                    locate.limit = limit
+                    locate.order = plan.top_n.order
+                    locate.is_full_order = plan.top_n.is_full_order
                 plans.append(await self._reads.compute(locate))
             found.update(zip(scans, await self._fetch_scans(plans), strict=True))
             if sum([each.size for each in found.values()]) > 2 * MAX_GATHERED_BYTES:  # scans may share their rows
@@ -305,7 +312,8 @@ class GatherExecutor:
         return await self._reads.fetch(plans, may_scan=not self._bound.fragments)
 
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
-        plan, scan = self._plan, self._plan.scans[at]
+        plan = self._plan
+        scan = self._plan.scans[at]
         numbers = [each.source[0] for each in scan.equal if each.source is not None and each.source[0] in found]
         sources = {each: (plan.tables[plan.scans[each].table].table, found[each].packed) for each in numbers}
         context = ReadContext(
@@ -321,7 +329,8 @@ class GatherExecutor:
             context = msgspec.structs.replace(self._context, at_snapshot=True)
         locate = PlanRead(context, plan.tables[scan.table], scan, self._gathered.values, plan.parameters, sources)
         if scan.first_by is not None:
-            locate.limit, locate.order = scan.first_count, scan.first_by
+            locate.limit = scan.first_count
+            locate.order = scan.first_by
         return locate
 
     async def _read_scan(self, at: int) -> Fetched:
@@ -435,7 +444,8 @@ class GatherExecutor:
         """An evaluation that was given up leaves its values to the next one."""
         if self._ranges is not None:
             return self._ranges
-        reads, sequences = self._reads, self._gateway.sequences.source_for(self._reads.access)
+        reads = self._reads
+        sequences = self._gateway.sequences.source_for(self._reads.access)
         self._ranges = ranges = SequenceRanges(sequences, self._gathered, reads.deadline, self._bound.is_explained)
         if self._plan.runs_code:
             ranges.vary_starts(self._gateway.host.rng.random())
@@ -444,17 +454,20 @@ class GatherExecutor:
 
     def _work(self, is_last: bool, explains: bool, prior_result: bytes) -> EvaluateGathered:
         """Returns the task for a worker, still without rows."""
-        bound, seed = self._bound, self._gateway.statements.seed()
+        bound = self._bound
+        seed = self._gateway.statements.seed()
         work = EvaluateGathered(
             self._context, self._gathered, bound.columns, [[] for _ in self._plan.tables], [], seed, prior_result
         )
         work.as_json = bound.from_json and is_last and not bound.is_explained
         work.as_text = bound.as_text
         work.random_key = self._random_key(seed)
-        work.is_dry_run, work.explains = bound.is_explained, explains
+        work.is_dry_run = bound.is_explained
+        work.explains = explains
         work.explain_format = bound.explain_format
         work.earlier_effects = earlier_effects(self._reads.access) + self._page_effects
-        work.catalog_ts, work.user = self._catalog_ts, self._reads.user
+        work.catalog_ts = self._catalog_ts
+        work.user = self._reads.user
         if isinstance(access := self._reads.access, (LockingAccess, TxnSnapshotAccess)) and access.catalog is not None:
             work.layer = access.catalog.layer
         if self._may_spool(prior_result) and bound.columns and is_last and not explains:
@@ -481,7 +494,8 @@ class GatherExecutor:
 
     async def _lock_chosen(self, found: GatherResult, scans: dict[int, Fetched]) -> None:
         """Locks the rows that SKIP LOCKED has chosen, or raises _RetrySkipLocked."""
-        plan, top_n = self._plan, self._plan.top_n
+        plan = self._plan
+        top_n = self._plan.top_n
         if top_n and scans[top_n.scan].is_truncated and found.locked[plan.scans[top_n.scan].table][0] < self._needed:
             raise _RetrySkipLocked(LIMIT_GROWTH)
         if self._bound.is_explained:
@@ -494,7 +508,8 @@ class GatherExecutor:
 
     async def _add_dependent_rows(self, found: GatherResult, rows: list[dict[bytes, None]]) -> bool:
         """Returns whether PostgreSQL has missed rows that the changes concern."""
-        numbers, count = {stored.table.id: at for at, stored in enumerate(self._plan.tables)}, sum(map(len, rows))
+        numbers = {stored.table.id: at for at, stored in enumerate(self._plan.tables)}
+        count = sum(map(len, rows))
         for read_plan, fetched in zip(
             found.dependent_reads, await self._reads.fetch(found.dependent_reads), strict=True
         ):
@@ -518,7 +533,9 @@ class ExternalExecutor(GatherExecutor):
         super().__init__(
             parent._gateway, parent._reads, parent._context.statement, parent._bound, gathered, parent._catalog_ts
         )
-        self._checks, self._spools, self._ranges = parent._checks, parent._spools, parent._ranges
+        self._checks = parent._checks
+        self._spools = parent._spools
+        self._ranges = parent._ranges
         self._directory = directory_of(self._reads.user, self._gateway.statements.seed())
         self._files: list[list[str]] = [[] for _ in self._plan.tables]
         self._complete: set[int] = set()  # the tables whose files have all their rows
@@ -575,7 +592,8 @@ class ExternalExecutor(GatherExecutor):
         return TableScan(self._reads, read, self._context.max_rows)
 
     async def _write_table_to_files(self, table: int) -> None:
-        plan, scans = self._plan, [each for each in self._plan.scans if each.table == table]
+        plan = self._plan
+        scans = [each for each in self._plan.scans if each.table == table]
         writes = table in plan.written or any(each.writes for each in scans)
         wait = NOWAIT if any(each.wait == NOWAIT for each in scans) else WAIT
         context = ReadContext(self._context.statement, self._context.shards, writes, wait)
@@ -623,7 +641,8 @@ class ExternalExecutor(GatherExecutor):
         has_more = False
         for table, stored in enumerate(self._plan.tables):
             plans = [each for each in found.dependent_reads if each.table.id == stored.table.id]
-            is_needed, count = stored.table.id in found.needed_tables, len(rows[table])
+            is_needed = stored.table.id in found.needed_tables
+            count = len(rows[table])
             if not (plans or is_needed):
                 continue
             if table in self._complete:
@@ -660,19 +679,20 @@ class PageExecutor(GatherExecutor):
     async def _evaluate_externally(self) -> GatherResult:
         if self._last or self._shards:
             return await self._fitting_page(is_external=True)
-        return await ExternalExecutor(self).run_external(
-            {}
-        )  # the whole result, or each page might write a table to files
+        # This takes the whole result at once. Otherwise each page might write a table to files again.
+        return await ExternalExecutor(self).run_external({})
 
     async def _fitting_page(self, is_external: bool) -> GatherResult:
-        page, stream = self._gathered.page, self._plan.stream
+        page = self._gathered.page
+        stream = self._plan.stream
         assert page is not None, "the statement asks for a page"
         assert stream is not None, "its result can be split"
         self._stream, self._table = stream, self._plan.tables[self._plan.scans[stream.scan].table].table
         self._last: list[Any] = []
         self._rows = min(max(page.rows, 1), MAX_PAGE_ROWS)
         named = self._context.shards.live_within(int(page.shard[1:])) if page.shard else []
-        self._shards, self._may_use_index = [f"s{each}" for each in named], True
+        self._shards = [f"s{each}" for each in named]
+        self._may_use_index = True
         if page.after:
             cursor = read_cursor(unseal(self._gateway.host.signing_secret, page.after), self._table, stream.order)
             self._last, self._rows = cursor.last, min(self._rows, 2 * cursor.rows)
@@ -684,7 +704,8 @@ class PageExecutor(GatherExecutor):
             except TooLarge:
                 if self._is_smallest:
                     raise
-                self._rows, self._may_use_index = max(1, self._rows // LIMIT_GROWTH), False
+                self._rows = max(1, self._rows // LIMIT_GROWTH)
+                self._may_use_index = False
 
     async def _page(self, is_external: bool) -> GatherResult:
         stream = self._stream
@@ -714,7 +735,9 @@ class PageExecutor(GatherExecutor):
     def _locate(self, at: int, found: dict[int, Fetched]) -> PlanRead:
         locate = super()._locate(at, found)
         if at == self._stream.scan:
-            locate.order, locate.limit, locate.last = self._stream.order, self._rows_per_shard, self._last
+            locate.order = self._stream.order
+            locate.limit = self._rows_per_shard
+            locate.last = self._last
             locate.stored = locate.stored if self._may_use_index else IndexedTable(self._table)
             locate.shards = self._shards
             if self._is_smallest:  # later scans need the columns by which they are joined

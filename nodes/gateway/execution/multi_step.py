@@ -41,7 +41,8 @@ async def attempt_in_steps(
 ) -> Any:
     """Runs `work` and commits. Returns the end of the attempt (nodes/core/txn/gateway/attempt.py); an error of `work`
     is an abort. Raises StalePlan after rolling back."""
-    attempts, done = gateway.attempts, Future[Refused | StalePlan | None]()
+    attempts = gateway.attempts
+    done = Future[Refused | StalePlan | None]()
     session = attempts.sessions[txn] = TxnSession(txn, priority, commit_group, gateway.host, on_lost=done.resolve)
 
     async def run() -> Refused | StalePlan | None:
@@ -70,7 +71,8 @@ async def attempt_in_steps(
         if isinstance(failure, StalePlan):
             raise failure
         return Aborted(failure)
-    last, ended = last_steps(session), Future[Any]()
+    last = last_steps(session)
+    ended = Future[Any]()
     attempts.begin(
         Attempt(txn, priority, {shard: [] for shard in last}, deadline, gateway.host, validate, ended.resolve, last)
     )

@@ -30,7 +30,8 @@ async def replay(
     """Returns the effects for the session that the code's own run has left out. After an error, the transaction must go
     back to a savepoint."""
     ddl = begin_ddl()
-    access, earlier = ddl.access, ddl.access.effects
+    access = ddl.access
+    earlier = ddl.access.effects
     session_commits = access.returns_effects and bool(statement.session)
     kinds = [NEXTVAL, SETVAL, NOTIFY, DEFERS] if session_commits else [NEXTVAL, SETVAL]
     access.returns_effects = False  # each step must see the effects of those before it
@@ -45,7 +46,8 @@ async def replay(
 async def _run_steps(
     ddl: TransactionalDdl, statement: Statement, steps: list[Replayed], now_us: int, deadline: int
 ) -> None:
-    access, executor = ddl.access, Executor(ddl.gateway, ddl.access, ddl.user, deadline)
+    access = ddl.access
+    executor = Executor(ddl.gateway, ddl.access, ddl.user, deadline)
     plain = replace(statement, params=[], expect_rows=-1, page=None, may_spool=False, drawn=None, writes=True)
     plain.random_seed = NO_SEED
     plain.isolation = Isolation.SERIALIZABLE  # the trial has locked what it has searched

@@ -40,7 +40,8 @@ from txstore.protocol.requests import Statement
 from txstore.protocol.workload import SYSTEM_PREFIX
 
 PAGE_ROWS = 400  # on each shard; it locks each of them
-CLEAN_UP_TICKS, CATALOG_WAIT_TICKS = 200, 40
+CLEAN_UP_TICKS = 200
+CATALOG_WAIT_TICKS = 40
 
 
 class SchemaChanger:
@@ -48,7 +49,10 @@ class SchemaChanger:
 
     def __init__(self, gateway: Services, statements: list[Statement], user: int, deadline: int, now_us: int) -> None:
         host = gateway.host
-        self._gateway, self._statements, self._user, self._deadline = gateway, gateway.statements, user, deadline
+        self._gateway = gateway
+        self._statements = gateway.statements
+        self._user = user
+        self._deadline = deadline
         self._reserved_prefix = SYSTEM_PREFIX if all(each.is_internal for each in statements) else RESERVED_PREFIX
         until = host.clock_ms() + (deadline - host.now + CLEAN_UP_TICKS) * TICK_MS
         self.job_id = f"{until * 1000}-{self._statements.seed().hex()[-16:]}"
@@ -286,7 +290,8 @@ class StagedEntrySweeper:
     rows, although nobody can see it."""
 
     def __init__(self, gateway: Services) -> None:
-        self._gateway, self._catalog = gateway, gateway.catalog
+        self._gateway = gateway
+        self._catalog = gateway.catalog
         self._due_at = 0
         self._heard_at: dict[str, int] = {}  # by job id: its last heartbeat, or when this leader first saw it
 

@@ -47,7 +47,9 @@ class SequenceAllocator:
 
     def __init__(self, host: GatewayHost, attempts: AttemptRegistry, deadlines: Deadlines, rpc: RpcClient) -> None:
         self._rpc = rpc
-        self._host, self._attempts, self._deadlines = host, attempts, deadlines
+        self._host = host
+        self._attempts = attempts
+        self._deadlines = deadlines
         self._waiting: dict[tuple[int, int, int], _Waiters] = {}  # by id, version and lock timeout
         self._last_draws: dict[int, tuple[int, SequenceState]] = {}  # each sequence's request, and the state after it
         self._inherited: list[tuple[Collection[int], bytes]] = []
@@ -62,7 +64,8 @@ class SequenceAllocator:
     def inherit_priority(self, used: Collection[int], access: LockingAccess) -> Iterator[None]:
         """Makes the transactions of the sequences with these ids inherit the priority of `access` while the block runs.
         It does not wait for those that it has locked, so they would show a deadlock where there is none."""
-        ids, priority = [id for id in used if id not in access.sequences], access.session.priority
+        ids = [id for id in used if id not in access.sequences]
+        priority = access.session.priority
         for attempt, id in self._running.items():
             if id in ids and priority < attempt.priority:
                 attempt.set_priority(priority)
@@ -112,7 +115,8 @@ class SequenceAllocator:
 
     def _serve(self, sequence: TableDef, lock_timeout_ms: int) -> None:
         key = sequence.id, sequence.version, lock_timeout_ms
-        waiters, self._waiting[key] = self._waiting[key], []
+        waiters = self._waiting[key]
+        self._waiting[key] = []
         if not waiters:
             del self._waiting[key]
             return
@@ -152,13 +156,16 @@ class SequenceAllocator:
         self, sequence: TableDef, update: SequenceUpdate, deadline: int, lock_timeout_ms: int
     ) -> SequenceState | None:
         """Returns the state before the update, or None if the sequence has changed."""
-        attempts, host = self._attempts, self._host
-        shard, fragments = sequences.shard_of(sequence, host.shards), sequences.fragments_of(sequence, update)
+        attempts = self._attempts
+        host = self._host
+        shard = sequences.shard_of(sequence, host.shards)
+        fragments = sequences.fragments_of(sequence, update)
         while host.now < deadline:
             if not attempts.has_recent_timestamp():
                 await attempts.fetch_timestamp(deadline)
             shard = sequences.shard_of(sequence, host.shards)  # it may have split
-            txn, ended = attempts.new_txn_id(shard, 0), Future[Any]()
+            txn = attempts.new_txn_id(shard, 0)
+            ended = Future[Any]()
             inherited_priorities = (inherited for ids, inherited in self._inherited if sequence.id in ids)
             priority = min([priorities.provisional_priority(txn), *inherited_priorities])
             attempt = Attempt(
@@ -192,7 +199,9 @@ class TxnSequences:
     undoing an ALTER also returns to the state before it."""
 
     def __init__(self, shared: SequenceAllocator, access: LockingAccess, host: GatewayHost) -> None:
-        self._shared, self._access, self._host = shared, access, host
+        self._shared = shared
+        self._access = access
+        self._host = host
 
     async def take(self, sequence: TableDef, count: int, deadline: int, lock_timeout_ms: int) -> SequenceState:
         if sequence.id not in self._access.sequences:
@@ -252,7 +261,10 @@ class SequenceRanges:
     def __init__(self, source: SequenceSource, gathered: GatherStatement, deadline: int, is_dry_run: bool) -> None:
         plan = gathered.plan
         self._lock_timeout_ms = gathered.lock_timeout_ms
-        self._source, self._plan, self._deadline, self._is_dry = source, plan, deadline, is_dry_run
+        self._source = source
+        self._plan = plan
+        self._deadline = deadline
+        self._is_dry = is_dry_run
         # Every setval shows on a sequence that is called (`read_sequences`).
         self.starts = [SequenceState(arbitrary_value(each), plan.sets_sequences) for each, _ in plan.sequences]
         self._counts = [0] * len(self.starts)
@@ -271,7 +283,8 @@ class SequenceRanges:
             if count == 0:
                 self.starts[at] = self._seen[sequence.id] = await self._read(sequence, snapshot, context)
             elif self._drawn:
-                self.starts[at], self._counts[at] = self._drawn[at], count
+                self.starts[at] = self._drawn[at]
+                self._counts[at] = count
             elif sequence.id in self._unused:
                 last_value, is_called, self._counts[at] = self._unused.pop(sequence.id)
                 self.starts[at] = SequenceState(last_value, is_called)
@@ -332,7 +345,8 @@ class SequenceRanges:
 
     async def _take(self, at: int, count: int) -> None:
         """Extends a block to `count` values. It begins anew if someone else has taken the values that follow."""
-        sequence, reserved = self._plan.sequences[at][0], self._counts[at]
+        sequence = self._plan.sequences[at][0]
+        reserved = self._counts[at]
         start = await self._source.take(sequence, count - reserved, self._deadline, self._lock_timeout_ms)
         if not reserved:
             self.starts[at] = start

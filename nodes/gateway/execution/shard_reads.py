@@ -27,7 +27,8 @@ from txstore.errors import SnapshotTooOld, TooLarge
 CHECKED_BYTES = 32 << 10  # of keys, in one round
 ONE_ROUND_BYTES = 1 << 10  # of keys, which the event loop can compare with the rows that were found
 SHRINK_FACTOR = 8  # the factor by which a page gets fewer rows, when it had too many bytes
-FIRST_SCAN_ROWS, SCAN_BYTES = 2_000, 4 << 20
+FIRST_SCAN_ROWS = 2_000
+SCAN_BYTES = 4 << 20
 OUT_OF_MEMORY = "53200"
 
 _decode_parts = msgspec.msgpack.Decoder(FragmentsByShard).decode
@@ -87,7 +88,8 @@ class TablePages:
 
     def advance(self, page: Fetched) -> None:
         self._remaining = self.remaining_after(page)
-        self.rows, self.is_first_try = min(2 * self.rows, self._max_rows), False
+        self.rows = min(2 * self.rows, self._max_rows)
+        self.is_first_try = False
 
     def follow_splits(self, shards: ShardMap) -> None:
         """Lets the children of each shard that has split continue after its last key."""
@@ -98,7 +100,8 @@ class TablePages:
         """Raises the error if a smaller page cannot help."""
         if (self.rows == 1 and not self.is_first_try) or error.info.sqlstate not in (TooLarge.sqlstate, OUT_OF_MEMORY):
             raise error
-        self.rows, self.is_first_try = max(1, self.rows // SHRINK_FACTOR), False
+        self.rows = max(1, self.rows // SHRINK_FACTOR)
+        self.is_first_try = False
 
 
 class ShardReads:
@@ -107,7 +110,10 @@ class ShardReads:
     table id and shard, for the statistics; it is a write if there was one."""
 
     def __init__(self, statements: StatementProcessor, access: ShardAccess, user: int, deadline: int) -> None:
-        self.statements, self.access, self.user, self.deadline = statements, access, user, deadline
+        self.statements = statements
+        self.access = access
+        self.user = user
+        self.deadline = deadline
         self.log: list[tuple[ReadPlan, list[RowBatch], int]] | None = None
         self.searches: ShardAccess | None = None  # serves the plans that are `at_snapshot`
         self.row_count = 0
@@ -272,7 +278,8 @@ class ShardReads:
     async def _check(self, checks: Sequence[ConstraintCheck]) -> None:
         pending = [self._routed(each) for each in checks]
         while pending:
-            steps, size = [], 0
+            steps = []
+            size = 0
             while pending and size < CHECKED_BYTES:
                 size += len(pending[-1].keys)
                 steps += [step] if (step := await self.compute(pending.pop())) is not None else []
@@ -312,7 +319,8 @@ class TableScan:
     """Reads all rows that `read` describes, in pages of about SCAN_BYTES and at most `max_rows` on each shard."""
 
     def __init__(self, reads: ShardReads, read: PlanRead, max_rows: int) -> None:
-        self._reads, self._read = reads, read
+        self._reads = reads
+        self._read = read
         self._pages = TablePages(read.stored.table, (0, *read.context.shards.live), max_rows)
         self._pages.rows = min(max_rows, FIRST_SCAN_ROWS)
 

@@ -108,7 +108,8 @@ class SingleRound:
                 parents = [row[1] for shard, at in places for row in decoded(found[shard])[at].rows]
                 _verify_parents(check, parents, insert.added)
         self._bound.row_count = returned.row_count
-        result, gathered = as_result(self._bound, returned), self._bound.gathered
+        result = as_result(self._bound, returned)
+        gathered = self._bound.gathered
         if gathered is not None and gathered.session:
             result.effects = self._bound.effects
         return result

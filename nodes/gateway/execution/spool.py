@@ -29,7 +29,9 @@ TIMEOUT_TICKS = 60_000 // TICK_MS
 
 class Spool:
     def __init__(self, host: GatewayHost, rpc: RpcClient, statements: StatementProcessor) -> None:
-        self._host, self._rpc, self._statements = host, rpc, statements
+        self._host = host
+        self._rpc = rpc
+        self._statements = statements
         # Users with the cursors that they no longer need. Any thread may add one.
         self.unwanted: list[tuple[int, bytes]] = []
         self._expires_at: dict[str, int] = {}  # by directory

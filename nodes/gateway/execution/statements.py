@@ -212,7 +212,8 @@ class StatementProcessor:
 
     def seed(self) -> bytes:
         """Returns 14 bytes that no other call returns, and that rise with the time."""
-        host, self._seeds = self._host, self._seeds + 1
+        host = self._host
+        self._seeds = self._seeds + 1
         return struct.pack(">QHHI", host.clock_ms(), host.node, host.boot & 0xFFFF, self._seeds & 0xFFFFFFFF)[2:]
 
     async def catch_up(self, version: int, deadline: int) -> None:

@@ -33,7 +33,8 @@ from txstore.errors import SnapshotTooOld, StoreError
 from txstore.protocol.feed import MAX_PAGE_CHANGES
 
 MIN_LARGE_READS = 2
-MAX_TABLES, MAX_TEXTS = 200, 2_000
+MAX_TABLES = 200
+MAX_TEXTS = 2_000
 MAX_ROUNDS = 10  # in which copies try to reach a snapshot
 IDLE_TICKS = 3_600_000 // TICK_MS  # an unused copy is evicted after this time, and a failed one may be tried again
 REFRESH_TICKS = 30_000 // TICK_MS
@@ -47,7 +48,8 @@ class TableCopy:
     """`ts` is a timestamp that the copy has reached, or 0 if there is none. Its work is charged to `user`."""
 
     def __init__(self, table: TableDef, user: int) -> None:
-        self.table, self.user = table, user
+        self.table = table
+        self.user = user
         self.ts = self.large_reads = self.used_at = self.blocked_until = 0
 
     def reset(self) -> None:
@@ -63,7 +65,10 @@ class TableCache:
         statements: StatementProcessor,
         snapshots: SnapshotRegistry,
     ) -> None:
-        self._host, self._catalog, self._router, self._statements = host, catalog, router, statements
+        self._host = host
+        self._catalog = catalog
+        self._router = router
+        self._statements = statements
         self._copies: dict[tuple[int, int], TableCopy] = {}  # by id and version
         self._texts: dict[int, None] = {}  # the hashes of the texts of large reads, oldest first
         self._snapshots = snapshots
@@ -122,7 +127,8 @@ class TableCache:
         snapshot = reads.access
         assert isinstance(snapshot, SnapshotAccess), "copies know nothing of locks and uncommitted writes"
         for _ in range(MAX_ROUNDS):
-            since, fragments = [each.ts for each in copies], [_changes_of(each) for each in copies]
+            since = [each.ts for each in copies]
+            fragments = [_changes_of(each) for each in copies]
             parts = dict.fromkeys(self._host.shards.names, fragments)
             changes: Any = await snapshot.run(parts, reads.deadline)
             task = ReadCache([each.table for each in copies], since, snapshot.ts, list(changes.values()), work)
@@ -184,10 +190,12 @@ class TableCache:
             return  # the next pass tries again
 
     async def _build(self, copy: TableCopy) -> None:
-        host, snapshot = self._host, SnapshotAccess(self._router, copy.user)
+        host = self._host
+        snapshot = SnapshotAccess(self._router, copy.user)
         reads = ShardReads(self._statements, snapshot, copy.user, 0)
         everything = PlanRead(ReadContext(0, host.shards), IndexedTable(copy.table), Scan(0), [], [])
-        scan, number = TableScan(reads, everything, host.constants.gather_rows), 0
+        scan = TableScan(reads, everything, host.constants.gather_rows)
+        number = 0
         self._may_hold_rows = True
         try:
             while not scan.is_done:
@@ -209,7 +217,9 @@ class TableCache:
 def _changes_of(copy: TableCopy) -> Fragment:
     """The lock makes the snapshot wait for the commits in flight, as in nodes/sql/feed.py."""
     table = copy.table
-    keys, columns = [table.columns[at].sql for at in table.primary_key], [each.sql for each in table.columns]
+    keys = [table.columns[at].sql for at in table.primary_key]
+    columns = [each.sql for each in table.columns]
     since = FeedScan(copy.ts, [], table.physical, keys, columns, MAX_PAGE_CHANGES, PAGE_BYTES, ALL_CHANGES, [])
-    entries, locks = [(table.id, table.version)], [Lock(table.id, b"", "S")]
+    entries = [(table.id, table.version)]
+    locks = [Lock(table.id, b"", "S")]
     return Fragment(0, "", [], entries, locks, writes=False, is_narrow=True, since=since)

@@ -27,7 +27,9 @@ from nodes.sql.schema import INDEX, SEQUENCE, SequenceState, TableDef
 
 PROBED_TABLES = 50  # in one round
 PAGE_ROWS = 1_000  # on each shard
-TXN_STEPS, TXN_BYTES = 20, 256 << 10  # small tables share a transaction
+# small tables share a transaction
+TXN_STEPS = 20
+TXN_BYTES = 256 << 10
 
 
 class TemplateCopier:
@@ -36,7 +38,8 @@ class TemplateCopier:
     def __init__(
         self, gateway: Services, user: int, deadline: int, commit: Callable[[TxnBody], Awaitable[None]]
     ) -> None:
-        self._gateway, self._commit = gateway, commit
+        self._gateway = gateway
+        self._commit = commit
         self._snapshot = SnapshotAccess(gateway.reads, user)
         self._snapshot.mode = MULTI_ROUND
         self._reads = ShardReads(gateway.statements, self._snapshot, user, deadline)
@@ -106,7 +109,8 @@ class TemplateCopier:
     async def _flush(self) -> None:
         if self._steps:
             await across_splits(self._gateway.host, partial(self._commit, self._write))
-        self._steps, self._bytes = [], 0
+        self._steps = []
+        self._bytes = 0
 
     async def _write(self, access: LockingAccess) -> None:
         for step in self._steps:

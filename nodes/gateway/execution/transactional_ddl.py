@@ -58,7 +58,9 @@ class TransactionalDdl:
     raise the StoreError that the client should get."""
 
     def __init__(self, gateway: Services, access: LockingAccess, user: int) -> None:
-        self.gateway, self.access, self.user = gateway, access, user
+        self.gateway = gateway
+        self.access = access
+        self.user = user
         self.sequences = TxnSequences(gateway.sequences, access, gateway.host)
         self.last_version = self.reserved = 0
         self._used = 0
@@ -115,7 +117,8 @@ class TransactionalDdl:
         return replace(result, tag=f"SELECT {result.row_count}") if fill.is_new_table else replace(result, row_count=0)
 
     async def reserve(self, needed: int, deadline: int) -> None:
-        count, ends = max(needed, MIN_RESERVED, 2 * self._used), list[int]()
+        count = max(needed, MIN_RESERVED, 2 * self._used)
+        ends = list[int]()
 
         async def work(access: LockingAccess) -> None:
             ends.append(await self._change_catalog(access, Change(0), count, deadline))
@@ -190,7 +193,8 @@ class _TxnSchemaChanger(SchemaChanger):
         self.fill = change.fill
         if change.truncated:
             return await self._truncate(change, access)
-        txn, fragment = self._txn, change.commit.broadcast or NO_OP
+        txn = self._txn
+        fragment = change.commit.broadcast or NO_OP
         ddl = Change(0) if fragment.ddl is None else as_change(fragment.ddl)
         if ddl.version > txn.reserved or any(version > txn.last_version for _, version in fragment.tables):
             await txn.reserve(len(ddl.put), self._deadline)
@@ -263,7 +267,8 @@ class _TxnSchemaChanger(SchemaChanger):
         try:
             await self._reads(access).check([each for each in access.deferred if _relies_on(each, ids)])
         except ConstraintViolation as error:
-            table, hint = error.info.detail["table"], "Satisfy the deferred constraint before the schema change."
+            table = error.info.detail["table"]
+            hint = "Satisfy the deferred constraint before the schema change."
             message = f'cannot change the schema because table "{table}" has pending trigger events'
             raise BadRequest(message, sqlstate="55006", detail={"more": error.info.message, "hint": hint}) from None
         access.deferred = [each for each in access.deferred if not _relies_on(each, ids)]

@@ -25,7 +25,9 @@ from txstore.protocol.relay import FindSessions
 from txstore.protocol.requests import DatabaseInfo
 
 LOOKUP_MS = 3_000
-EXIT_POLLS, POLL_S = 100, 0.05  # like PostgreSQL, it gives other sessions five seconds to end
+# like PostgreSQL, it gives other sessions five seconds to end
+EXIT_POLLS = 100
+POLL_S = 0.05
 
 
 async def find(gateway: Gateway, name: str) -> DatabaseInfo:

@@ -43,14 +43,17 @@ MAX_BATCH_STATEMENTS = 1_000
 _PASSIVE_MESSAGES = (FLUSH, CLOSE, b"d", b"c", b"f")  # the last three are the rest of a COPY that has failed
 _PIPELINED = (PARSE, BIND, DESCRIBE, EXECUTE, CLOSE)
 UNMETERED_BYTES = 50_000  # a user at the limit can still send a query of this size, such as DEALLOCATE
-_IDLE, _IN_BLOCK, _FAILED = messages.framed(b"Z", b"I"), messages.framed(b"Z", b"T"), messages.framed(b"Z", b"E")
+_IDLE = messages.framed(b"Z", b"I")
+_IN_BLOCK = messages.framed(b"Z", b"T")
+_FAILED = messages.framed(b"Z", b"E")
 PARAMETERS_PER_TURN = 1_000
 _UNKNOWN = 705  # the type of a string literal
 
 
 class ProtocolHandler:
     def __init__(self, channel: Channel, session: SqlSession) -> None:
-        self._channel, self._session = channel, session
+        self._channel = channel
+        self._session = session
         self._short_path = ShortPath(session)
         self._has_declined = False  # the statement has begun on the short path, and so has its time
         self._is_skipping = False  # after an error in the extended protocol, until Sync
@@ -168,7 +171,8 @@ class ProtocolHandler:
             self._short_path.learn(text, parsed[0], [])
 
     async def _run_all(self, parsed: tuple[SqlCommand, ...]) -> None:
-        session, tail = self._session, _start_of_tail(parsed)
+        session = self._session
+        tail = _start_of_tail(parsed)
         for at, command in enumerate(parsed):
             session.mark_active(_shown(command))
             if at:
@@ -260,7 +264,8 @@ class ProtocolHandler:
     # -- the extended protocol
 
     async def _on_parse(self, fields: MessageReader) -> None:
-        session, name = self._session, fields.string()
+        session = self._session
+        name = fields.string()
         if not name:
             session.statements.drop(name)
         parsed = await self._session.split(fields.string())
@@ -317,7 +322,9 @@ class ProtocolHandler:
         return [None if cell is None else self._session.settings.encoding.decode(cell) for cell in cells]
 
     async def _on_describe(self, fields: MessageReader) -> None:
-        session, kind, name = self._session, fields.take(1), fields.string()
+        session = self._session
+        kind = fields.take(1)
+        name = fields.string()
         fields.end()
         if kind == b"S":
             await utility.describe(session, statement := session.statement(name))
@@ -336,9 +343,12 @@ class ProtocolHandler:
         self._send_columns(portal.statement.columns if portal.rows is None else portal.rows.columns, portal.formats)
 
     async def _on_execute(self, fields: MessageReader) -> None:
-        name, max_rows = fields.string(), max(0, fields.integer())
+        name = fields.string()
+        max_rows = max(0, fields.integer())
         fields.end()
-        portal, undescribed, self._undescribed = self._session.portal(name), self._undescribed, None
+        portal = self._session.portal(name)
+        undescribed = self._undescribed
+        self._undescribed = None
         if undescribed is not None and undescribed is not portal:
             await self._describe(undescribed)
         if (command := portal.statement.command) is None:
@@ -365,7 +375,8 @@ class ProtocolHandler:
         self, restore: Callable[[], None], execute: Callable[[], Awaitable[None]], first: Portal
     ) -> None:
         """Makes one attempt at an Execute and the messages that follow it, for as long as they could run again."""
-        session, retries = self._session, self._session.retries
+        session = self._session
+        retries = self._session.retries
         restore()
         self._undescribed = None
         await execute()
@@ -415,7 +426,8 @@ class ProtocolHandler:
         self._short_path.learn(command.sql, command, portal.params)
 
     async def _on_close(self, fields: MessageReader) -> None:
-        kind, name = fields.take(1), fields.string()
+        kind = fields.take(1)
+        name = fields.string()
         fields.end()
         if kind not in (b"S", b"P"):
             raise sql_error("08P01", f"invalid CLOSE message subtype {kind[0]}")

@@ -44,12 +44,17 @@ from txstore.protocol.notifications import (
 from txstore.protocol.relay import RECHECK_INTERVAL_S
 from txstore.protocol.requests import Request, Statement
 
-LISTEN, UNLISTEN, NOTIFY = "LISTEN", "UNLISTEN", "NOTIFY"
-NAME_BYTES, PAYLOAD_BYTES = 63, 7_999  # as in PostgreSQL
+LISTEN = "LISTEN"
+UNLISTEN = "UNLISTEN"
+NOTIFY = "NOTIFY"
+# as in PostgreSQL
+NAME_BYTES = 63
+PAYLOAD_BYTES = 7_999
 MAX_CHANNELS = 1_000
 MAX_QUEUED_BYTES = 16 << 20
 SELF_NOTIFY_WAIT_S = 1.0
-FEED_WAIT_MS, FEED_RETRY_S = 1_000, 0.25
+FEED_WAIT_MS = 1_000
+FEED_RETRY_S = 0.25
 MAX_BACKLOG_BYTES = 64 << 20
 
 log = logging.getLogger("txstore.sessions")
@@ -229,8 +234,12 @@ class SessionNotifications:
         transactions: Transactions,
         hub: NotificationHub,
     ) -> None:
-        self.user, self._pid, self._channel = user, pid, channel
-        self._settings, self._transactions, self._hub = settings, transactions, hub
+        self.user = user
+        self._pid = pid
+        self._channel = channel
+        self._settings = settings
+        self._transactions = transactions
+        self._hub = hub
         self._since: dict[str, int] = {}  # the timestamp from which it listens, by channel
         self._queue: list[EncodedNotification] = []
         self._queued_bytes = self._action_bytes = self._delivered_ts = 0
@@ -267,7 +276,8 @@ class SessionNotifications:
     async def commit(self) -> bool:
         """Commits the block together with its queued actions. Returns False if it had failed, and was rolled back
         instead."""
-        transactions, block = self._transactions, self._transactions.current_block()
+        transactions = self._transactions
+        block = self._transactions.current_block()
         if block.is_failed or not block.notify_actions:
             return await transactions.commit()
         before = self._since
@@ -310,7 +320,8 @@ class SessionNotifications:
         self._action_bytes = 0
 
     async def _channels_after(self, actions: list[NotifyAction]) -> dict[str, int]:
-        found, now = dict(self._since), 0
+        found = dict(self._since)
+        now = 0
         for command, channel, _, _ in actions:
             if command == LISTEN:
                 now = now or await self._hub.now()
@@ -351,7 +362,8 @@ class SessionNotifications:
         since = self._since
         local = [each for each in batch if each.database == self._settings.context.database]
         matching = [each for each in local if each.commit_ts > since.get(each.channel, each.commit_ts)]
-        size, self._delivered_ts = size_of(matching), batch[-1].commit_ts
+        size = size_of(matching)
+        self._delivered_ts = batch[-1].commit_ts
         self._delivered.set()
         self._queue += matching
         self._queued_bytes += size
@@ -368,7 +380,8 @@ class SessionNotifications:
             self._channel.send_now(b"".join([messages.notification_in(encoding, each) for each in matching]))
 
     def _take_queued(self) -> list[EncodedNotification]:
-        queue, self._queue = self._queue, []
+        queue = self._queue
+        self._queue = []
         self.user.release(self._queued_bytes)
         self._queued_bytes = 0
         return queue

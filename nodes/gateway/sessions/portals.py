@@ -11,7 +11,8 @@ from nodes.pgwire.errors import sql_error
 from nodes.pgwire.messages import Row
 from txstore.protocol.requests import Column, StatementContext, TimeSettings
 
-TEXT, BINARY = 0, 1
+TEXT = 0
+BINARY = 1
 
 
 class PreparedStatement:

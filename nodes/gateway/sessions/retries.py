@@ -29,7 +29,8 @@ from txstore.errors import StoreError
 MAX_MEMORY_BYTES = 1 << 20
 MAX_BUFFERED_BYTES = 32 << 20  # that one transaction keeps in memory
 MAX_SPOOLED_BYTES = 1 << 30  # of one user
-INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.002, 0.25
+INITIAL_BACKOFF_S = 0.002
+MAX_BACKOFF_S = 0.25
 _HEAD = struct.Struct(">cI")
 
 
@@ -81,7 +82,10 @@ class AutoRetry:
     def __init__(
         self, user: UserState, channel: Channel, settings: SessionSettings, transactions: Transactions
     ) -> None:
-        self._user, self._channel, self._settings, self._transactions = user, channel, settings, transactions
+        self._user = user
+        self._channel = channel
+        self._settings = settings
+        self._transactions = transactions
         self._start: OutputPosition | None = None  # where the answers begin; None if nothing can run again
         self._bytes = self._saved_bytes = 0
         self._lock_calls = 0  # these two are the session's counts before the attempt
@@ -173,7 +177,8 @@ class AutoRetry:
             self._channel.send(copy_in_response)
             await self._channel.flush()
             if self._start is not None:
-                self._start, self._is_copying = self._channel.position, True
+                self._start = self._channel.position
+                self._is_copying = True
 
     def record(self, kind: bytes, body: bytes) -> None:
         """Keeps a message from the channel for later attempts, as far as there is room."""

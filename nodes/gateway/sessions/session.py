@@ -297,7 +297,8 @@ class SqlSession:
 
     async def describe(self, statement: PreparedStatement) -> None:
         """Finds the columns of a statement, and the types of its parameters."""
-        command, inferred = statement.command, list[int]()
+        command = statement.command
+        inferred = list[int]()
         if command is None or (command.kind == DDL and not command.count):
             statement.columns = None
         elif calls := session_functions.parse_calls(command, [""] * command.count, self.pid):
@@ -352,14 +353,16 @@ class SqlSession:
 
     def checkpoint(self) -> tuple[Callable[[], None], int]:
         """Returns a function that brings back the present statements and portals, and the memory that it keeps."""
-        statements, portals = self.statements.saved(), self.portals.saved()
+        statements = self.statements.saved()
+        portals = self.portals.saved()
 
         def restore() -> None:
             self.statements.restore(statements)
             self.portals.restore(portals)
             for portal, _ in portals.values():
                 if not portal.is_holdable:  # no transaction had begun, so it had not run
-                    portal.rows, portal.is_uncommitted = None, True
+                    portal.rows = None
+                    portal.is_uncommitted = True
 
         return restore, sum([size for _, size in (*statements.values(), *portals.values())])
 

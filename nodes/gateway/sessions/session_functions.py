@@ -50,7 +50,9 @@ def parse_calls(command: SqlCommand, params: Params, pid: int) -> list[FunctionC
 
 def _parse_call(tokens: TokenStream, pid: int) -> FunctionCall:
     tokens.take("pg_catalog .")
-    schema, name, arguments = "txstore." if tokens.take("txstore .") else "", tokens.name(), list[str | None]()
+    schema = "txstore." if tokens.take("txstore .") else ""
+    name = tokens.name()
+    arguments = list[str | None]()
     if not name.endswith("_user"):
         tokens.expect("(")
         while not tokens.take(")"):

@@ -19,7 +19,9 @@ from nodes.pgwire.commands import SqlCommand
 from txstore.errors import TooLarge
 from txstore.protocol.lexer import tokenize
 
-MAX_CHARACTERS, MAX_QUERY_LENGTH = 400_000, 1_000  # of all rows, and of one statement
+# of all rows, and of one statement
+MAX_CHARACTERS = 400_000
+MAX_QUERY_LENGTH = 1_000
 ROW_CHARACTERS = 100  # a row counts this much besides its statement
 
 _VIEWS = ("pg_cursors", "pg_prepared_statements")
@@ -57,7 +59,9 @@ def rewrite(
 
 def _unqualified(sql: str) -> str:
     """Puts spaces in place of `pg_catalog.` before the views, so that all positions stay."""
-    tokens, pieces, end = tokenize(sql), list[str](), 0
+    tokens = tokenize(sql)
+    pieces = list[str]()
+    end = 0
     for schema, dot, view in zip(tokens, tokens[1:], tokens[2:], strict=False):
         if (schema.text.strip('"'), dot.text) == ("pg_catalog", ".") and view.text.strip('"') in _VIEWS:
             pieces += [sql[end : schema.start], " " * (view.start - schema.start)]

@@ -23,7 +23,8 @@ class SessionTimeouts:
     """Keeps a timer for each of these settings. `terminate` takes a message and a sqlstate."""
 
     def __init__(self, env: Environment, settings: SessionSettings, terminate: Callable[[str, str], None]) -> None:
-        self._settings, self._terminate = settings, terminate
+        self._settings = settings
+        self._terminate = terminate
         self._env = env
         self._timers: dict[str, Canceller] = {}
 

@@ -44,19 +44,23 @@ def alter_table_sql(sql_name: str, old_script: str, new_script: str) -> str:
 
 def _split(script: str) -> tuple[list[_Part], list[_Part], str]:
     """Returns the columns, the CHECKs, and what follows them. `script` begins within their parentheses."""
-    tokens, parts = tokenize(script), list[_Part]()
+    tokens = tokenize(script)
+    parts = list[_Part]()
     depth = first = opened = 0
     default = slice(0, 0)
     for at, token in enumerate(tokens):
         if not depth and token.text in (",", ")"):
-            start, end = tokens[first].start, token.start
+            start = tokens[first].start
+            end = token.start
             sql = script[start : default.start] + script[default.stop : end] if default.stop else script[start:end]
             parts += [_Part(script[start : tokens[first].end], sql, script[default])] if sql else []
-            first, default = at + 1, slice(0, 0)
+            first = at + 1
+            default = slice(0, 0)
             if token.text == ")":
                 break
         elif token.text == "(":
-            opened, depth = opened if depth else at, depth + 1
+            opened = opened if depth else at
+            depth = depth + 1
         elif token.text == ")":
             depth -= 1
             if not depth and tokens[opened - 1].text == "default":

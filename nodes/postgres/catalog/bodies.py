@@ -18,8 +18,11 @@ from txstore.protocol.lexer import Token, name, tokenize
 
 SCHEMA_CHANGES = frozenset(("create", "alter", "drop", "comment", "grant", "revoke", "truncate", "refresh"))
 _REPLAYABLE = ("insert", "update", "delete", "merge", "with", "perform", "call")
-_EDGE, _QUOTE = "/*txstore*/", "$txstore$"  # pg_get_functiondef leaves out what is between any two of these
-_RECORD, _MARK = "pg_catalog.txstore_record", "IF pg_catalog.txstore_mark() THEN END IF"
+# pg_get_functiondef leaves out what is between any two of these
+_EDGE = "/*txstore*/"
+_QUOTE = "$txstore$"
+_RECORD = "pg_catalog.txstore_record"
+_MARK = "IF pg_catalog.txstore_mark() THEN END IF"
 _WITHOUT_LOCK = "pg_catalog.txstore_without_lock"
 _TIME = r"(date|time(?:stamp)?(?:tz)?(?: \( \d \))?(?: with(?:out)? time zone)?)"
 _RETURNS_TIME = re.compile(rf"\n RETURNS (?:SETOF )?{_TIME}\n")
@@ -100,12 +103,14 @@ def _with_body(script: str, body: str) -> str:
 def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
     """Every statement keeps its line. PERFORM would change FOUND, so the added calls are conditions."""
     body = _with_time_casts(body, returned_time)
-    edits, statements = [], list(_statements(body))
+    edits = []
+    statements = list(_statements(body))
     records = may_record and any(
         each[0].text in (*SCHEMA_CHANGES, "set") or _only_executes(each) for each, _ in statements
     )
     for tokens, semicolon in statements:
-        first, whole = tokens[0].text, Token("", tokens[0].start, tokens[-1].end)
+        first = tokens[0].text
+        whole = Token("", tokens[0].start, tokens[-1].end)
         sql = body[whole.start : whole.end]
         if first == "notify" and len(tokens) in (2, 4):
             payload = body[tokens[3].start : whole.end] if tokens[2:] else "''"
@@ -133,7 +138,8 @@ def _adapted(body: str, may_record: bool, returned_time: str = "") -> str:
 
 def _with_time_casts(body: str, returned_time: str) -> str:
     """PL/pgSQL converts a result or a variable's default without our casts, and would read 'now' by its own clock."""
-    tokens, edits = tokenize(body) if mentions_relative_time(body) else [], []
+    tokens = tokenize(body) if mentions_relative_time(body) else []
+    edits = []
     for at, (each, following) in enumerate(pairwise(tokens)):
         if each.text[0] == "'" and following.text == ";" and mentions_relative_time(each.text):
             before = " ".join([it.text for it in tokens[max(0, at - 16) : at]])
@@ -157,11 +163,13 @@ def _fills_table(tokens: list[Token]) -> bool:
 def _statements(body: str) -> Iterator[tuple[list[Token], Token]]:
     """Yields the simple statements of PL/pgSQL other than assignments, and their semicolons."""
     tokens = tokenize(body)
-    first, end = -1, ""
+    first = -1
+    end = ""
     places = {token.start: at for at, token in enumerate(tokens)}
     for token in _outermost(tokens):
         if not end and token.text not in ("begin", "else", "loop", "exception", ">", ";"):
-            first, end = places[token.start], _HEADS.get(token.text, ";")
+            first = places[token.start]
+            end = _HEADS.get(token.text, ";")
         elif token.text == end:
             if end == ";" and tokens[first + 1].text not in (":", "=", ".", "["):
                 yield tokens[first : places[token.start]], token

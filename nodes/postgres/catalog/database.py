@@ -158,7 +158,8 @@ class EmbeddedDatabase:
     def begin_task(self, context: StatementContext) -> None:
         self._has_other_callers |= (context.role_id, context.search_path) != self._caller
         self._caller = context.role_id, context.search_path
-        self.context, self.is_changing = context, False
+        self.context = context
+        self.is_changing = False
         self.connection.trees.clear()
 
     def forget_types(self) -> None:
@@ -241,7 +242,9 @@ class EmbeddedDatabase:
 
     def _alter_sql(self, name: str) -> str:
         """Returns "" if the stale entry has to go together with its table. A domain or a function could run code."""
-        loaded, script, entry = self._loaded[name], self._scripts.get(name, ""), self.entries.table(name)
+        loaded = self._loaded[name]
+        script = self._scripts.get(name, "")
+        entry = self.entries.table(name)
         if not loaded.digest:  # a worker was killed while it was dropping this
             return ""
         if loaded.kind == FOREIGN_KEY:
@@ -307,7 +310,8 @@ class EmbeddedDatabase:
     def _dropped_with(self, stale: set[str]) -> set[str]:
         """Returns everything that goes when these entries go. A part of a table can only go with the table, and the
         sequences that a table needs may be its own."""
-        loaded, dependents = self._loaded, dict[str, list[str]]()
+        loaded = self._loaded
+        dependents = dict[str, list[str]]()
         for name, each in loaded.items():
             for dep in each.depends_on:
                 dependents.setdefault(dep, []).append(name)

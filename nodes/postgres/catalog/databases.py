@@ -200,7 +200,8 @@ def listing_sql(entries: Catalog, roles: Roles) -> str:
 
 
 def _row(entry: TableDef, current: str, roles: Roles) -> dict[str, Any]:
-    detail, privileges = database_def(entry), roles.effective(entry.privileges)
+    detail = database_def(entry)
+    privileges = roles.effective(entry.privileges)
     return {
         "oid": _BUILT_IN_IDS.get(entry.short_name, FIRST_USER_ID + entry.id),
         "datname": entry.short_name,

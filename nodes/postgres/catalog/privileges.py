@@ -67,7 +67,8 @@ def _set_sql(entry: TableDef, privileges: str) -> str:
 
 
 def _grant_sql(entry: TableDef) -> str:
-    owner, acl = entry.privileges.owner, entry.privileges.acl
+    owner = entry.privileges.owner
+    acl = entry.privileges.acl
     if acl is None or entry.kind not in OWNED_KINDS:
         return ""
     _, word, count = OWNED_KINDS[entry.kind]

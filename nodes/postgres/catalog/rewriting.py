@@ -29,7 +29,8 @@ _TYPE_ID = re.compile(TYPE_BY_ID + "([0-9]{10})")
 
 _QUOTED_NAME = ('"', 'u&"', 'U&"')
 _NO_TIME = "txstore "
-_TEXT, _DATE = "25", "1082"
+_TEXT = "25"
+_DATE = "1082"
 _TIME_TYPES = frozenset(  # the ids of dates and times, and of their arrays, ranges and multiranges
     map(str, (1082, 1083, 1114, 1184, 1266, 1182, 1183, 1115, 1185, 1270, *range(3908, 3914), 4533, 4534, 4535))
 )
@@ -117,7 +118,8 @@ def script_with_calls(script: str) -> str:
 
 def script_with_keywords(script: str) -> str:
     """Undoes the calls that only the embedded database has, so that PostgreSQL can restore a dump."""
-    tokens, edits = tokenize(script) if '"(' in script else [], []
+    tokens = tokenize(script) if '"(' in script else []
+    edits = []
     for name, opening, following in zip(tokens, tokens[1:], tokens[2:], strict=False):
         word = name.text.strip('"')
         is_call = opening.text == "(" and (following.text == ")" or following.text.isdigit())

@@ -42,7 +42,8 @@ from txstore.errors import (
     truncate_message,
 )
 
-CONNECT_S, RETRY_S = 60.0, 0.01
+CONNECT_S = 60.0
+RETRY_S = 0.01
 SUPERUSER = "txstore_superuser"
 MAX_CLAIMS = 200  # each waits for 50 ms
 CHUNK_ROWS = 100
@@ -69,7 +70,9 @@ _DENIED = re.compile(rf"permission denied for function (?!{FILE_FUNCTIONS})(\w+)
 _SYSTEM = re.compile(r"permission denied for (table pg_(?!authid)\w+|schema pg_catalog)")
 _NOT_GRANTED = ("01006", "01007")
 _SLOT = re.compile(r"[a-z]+\d+_[0-9a-f]{16}")
-_USED, _TAINTED = 1, 2  # bits in the size of a slot's file: its database must be shrunk, or dropped
+# bits in the size of a slot's file: its database must be shrunk, or dropped
+_USED = 1
+_TAINTED = 2
 _DATABASE_ID = "SELECT oid FROM txstore_real_pg_database WHERE datname = txstore_real_current_database()"
 _DETAILS = {
     "more": DiagnosticField.MESSAGE_DETAIL,
@@ -190,7 +193,8 @@ class PostgresConnection:
             self.sandbox.on_message(fields)
             return ""
         tree = (notice.error_field(DiagnosticField.MESSAGE_DETAIL) or b"").decode("latin1")
-        title, stack = _field(notice, DiagnosticField.MESSAGE_PRIMARY), _field(notice, DiagnosticField.CONTEXT)
+        title = _field(notice, DiagnosticField.MESSAGE_PRIMARY)
+        stack = _field(notice, DiagnosticField.CONTEXT)
         if not stack:
             self.trees[:] = [tree]
         return self.sandbox.on_tree(title, tree.replace("\n", " "), stack) if self.is_watched else ""
@@ -354,7 +358,8 @@ def result_too_large() -> TooLarge:
 
 
 def cells(result: Result) -> Cells:
-    get, columns = result.get_value, range(result.nfields)
+    get = result.get_value
+    columns = range(result.nfields)
     return [[get(row, column) for column in columns] for row in range(result.ntuples)]
 
 
@@ -382,7 +387,8 @@ def missing_function(name: str) -> NotSupported:
 
 def _error_of(result: Result, routines: Container[str] = ()) -> StoreError:
     field = partial(_field, result)
-    sqlstate, message = field(DiagnosticField.SQLSTATE), field(DiagnosticField.MESSAGE_PRIMARY)
+    sqlstate = field(DiagnosticField.SQLSTATE)
+    message = field(DiagnosticField.MESSAGE_PRIMARY)
     detail: dict[str, object] = {name: truncate_message(field(code)) for name, code in _DETAILS.items() if field(code)}
     if position := field(DiagnosticField.STATEMENT_POSITION):
         detail["position"] = int(position)

@@ -13,7 +13,9 @@ from __future__ import annotations
 import re
 
 FIRST_USER_ID = 16384  # PostgreSQL's own objects have lower ids
-PARSED, PLANNED = "parse tree:", "plan:"  # the titles of reports
+# the titles of reports
+PARSED = "parse tree:"
+PLANNED = "plan:"
 REFUSAL = "TX005"  # see setup/10-base.sql
 WATCH_SQL = "SET client_min_messages = log; SET debug_print_parse = on"
 

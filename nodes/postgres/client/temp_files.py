@@ -19,7 +19,9 @@ import msgspec
 from nodes.constants import Constants
 from txstore.errors import TooLarge, Unavailable
 
-CACHE_DATABASE, CACHE_DATABASE_ID = "cache", 1_000_000_000  # it has a quota of its own (table_cache.py)
+# it has a quota of its own (table_cache.py)
+CACHE_DATABASE = "cache"
+CACHE_DATABASE_ID = 1_000_000_000
 CACHE_DATABASE_IDS = 100_000_000  # each database of the store has its own, with one of this many ids
 _CACHES = "10????????"
 MIN_COUNTED_BYTES = 2 << 20  # smaller files of a database are mostly its catalogs

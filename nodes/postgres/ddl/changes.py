@@ -208,7 +208,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         plan = plan_change(self.request, database.entries, dry_run, database, built_in, unloaded)
         if not self.request.is_restore:
             refuse_unloadable(database, dry_run)
-        plan.fill, plan.warnings = fill, database.connection.warnings
+        plan.fill = fill
+        plan.warnings = database.connection.warnings
         return plan
 
     def _dry_run(self, database: EmbeddedDatabase, names: set[str], init_sql: str) -> DryRun:
@@ -216,7 +217,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
         existing = objects = database.objects()
         ids = database.ids_of(names)
         database.connection.run(f"BEGIN; {set_clock_sql(self.request.now_us, self.request.session)}; {init_sql}")
-        before, shard_by = describe_before(database, ids), dict[str, tuple[str, ...]]()
+        before = describe_before(database, ids)
+        shard_by = dict[str, tuple[str, ...]]()
         if prelude := public_schema.prelude_sql(database, self.request.statements, names):
             database.connection.run(prelude)
         is_restore = self.request.is_restore
@@ -226,7 +228,8 @@ class PlanDdl(msgspec.Struct, array_like=True, tag="change"):
             database.connection.run(suspend_rules_sql([]))
         for number, sql in enumerate(self.request.statements):
             stmt = run_ddl(database, number, sql, self.request.times)
-            previous, objects = objects, database.read_objects(ids)
+            previous = objects
+            objects = database.read_objects(ids)
             if stmt.name_list is not None:
                 shard_by |= {id: stmt.name_list for id in objects.keys() - previous.keys() if objects[id].kind == TABLE}
         if is_restore:
@@ -396,7 +399,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         return with_database(evaluator, 0, self._convert, self.request.layer, self.request.context)
 
     def _convert(self, database: EmbeddedDatabase) -> GatherResult:
-        table_pass, source = self.table_pass, self.table_pass.source
+        table_pass = self.table_pass
+        source = self.table_pass.source
         current = database.entries.table(source.name)
         if current is None or (current.id, current.version) != (source.id, source.version):
             return GatherResult(is_stale=True)
@@ -429,7 +433,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
         return written
 
     def _fill_and_change(self, database: EmbeddedDatabase, stored: list[Row]) -> None:
-        table_pass, connection = self.table_pass, database.connection
+        table_pass = self.table_pass
+        connection = database.connection
         init_sql = init_sequences_sql(self.request, load_affected(database, identifiers_of(self.request)))
         clock = loader.set_clock_sql(self.request.now_us, self.request.session)
         connection.run(f"BEGIN; {init_sql}; CALL txstore_invalidate_fks(); {clock}")
@@ -499,7 +504,8 @@ class BackfillPage(msgspec.Struct, array_like=True, tag="convert"):
                 raise NotSupported(f"filling a column from the existing sequence {name}: add it, and then use UPDATE")
 
     def _to_result(self, found: list[loader.FetchedRow], states: list[SequenceState | None]) -> GatherResult:
-        table_pass, context = self.table_pass, ReadContext(0, self.request.shards)
+        table_pass = self.table_pass
+        context = ReadContext(0, self.request.shards)
         new_rows = TableDelta(table_pass.target, added=[each.row for each in found])
         entries = [each.entries(table_pass.target, table_pass.indexes) for each in found]
         changed = [new_rows] if table_pass.copies else []

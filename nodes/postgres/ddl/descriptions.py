@@ -25,7 +25,8 @@ from nodes.sql.schema import EXTENSION, ROUTINES, SEQUENCE, TABLE, VIEW
 
 
 def describe_before(database: EmbeddedDatabase, ids: list[str]) -> Objects:
-    objects, versions = database.objects(), _row_versions(database, ids)
+    objects = database.objects()
+    versions = _row_versions(database, ids)
     found = _cached(database, versions)
     for id, each in _describe(database, objects, [id for id in ids if id not in found]).items():
         found[id] = each

@@ -141,12 +141,16 @@ def plan_for_databases(database: EmbeddedDatabase, request: DdlRequest) -> DdlPl
     """Plans a GRANT or a REVOKE. The embedded database stands in for each database that it names."""
     if len(request.statements) > 1:
         raise NotSupported("privileges ON DATABASE together with other statements: send them alone")
-    (sql,), connection, put = request.statements, database.connection, dict[str, TableDef]()
+    (sql,) = request.statements
+    connection = database.connection
+    put = dict[str, TableDef]()
     connection.describe(sql)  # this only checks the syntax
     prepare(database, sql)
     connection.warnings = []
-    tokens, lexemes = tokenize(sql), _lexemes(sql)
-    first, end = lexemes.index("on") + 2, lexemes.index("to" if lexemes[0] == "grant" else "from")
+    tokens = tokenize(sql)
+    lexemes = _lexemes(sql)
+    first = lexemes.index("on") + 2
+    end = lexemes.index("to" if lexemes[0] == "grant" else "from")
     ((own_name,),) = connection.rows("SELECT pg_catalog.txstore_real_current_database()")
     for entry in [require_database(database.entries.table, name(each)) for each in lexemes[first:end:2]]:
         try:

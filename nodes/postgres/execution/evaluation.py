@@ -59,8 +59,12 @@ from txstore.protocol.limits import MAX_ROW_BYTES
 from txstore.protocol.requests import LEFT_OUT, SPOOLED, Column
 from txstore.protocol.requests import Result as StatementResult
 
-MAX_CHANGED_ROWS, MAX_CHANGED_BYTES = 50_000, 5 * MAX_ROW_BYTES // 2  # more changes go through external.py
-SPOOL_ROWS, SPOOL_BYTES = 20_000, 4 << 20  # of a page of a spooled result
+# more changes go through external.py
+MAX_CHANGED_ROWS = 50_000
+MAX_CHANGED_BYTES = 5 * MAX_ROW_BYTES // 2
+# of a page of a spooled result
+SPOOL_ROWS = 20_000
+SPOOL_BYTES = 4 << 20
 MAX_UNSPOOLED_CELLS = 1_000_000  # a session decodes a page in one step of the event loop
 ROW_CELLS = 4  # a row by itself costs as much as this many
 _BODY_COLUMNS = re.compile(r"\b(prosrc|routine_definition)\b", re.I)
@@ -146,7 +150,9 @@ class Evaluation:
     chunk_rows = CHUNK_ROWS
 
     def __init__(self, database: EmbeddedDatabase, work: EvaluateGathered) -> None:
-        self._database, self._work, self._plan = database, work, work.gathered.plan
+        self._database = database
+        self._work = work
+        self._plan = work.gathered.plan
         self._written = [] if work.is_dry_run else [self._plan.tables[at] for at in self._plan.written]
         self._rows = [
             rows.unpack(each.table, packed) for each, packed in zip(self._plan.tables, work.rows, strict=True)
@@ -156,7 +162,8 @@ class Evaluation:
         self._added = MAX_CHANGED_ROWS  # the number of rows that the statement added, which is unknown if it fails
 
     def run(self) -> GatherResult:
-        database, plan = self._database, self._plan
+        database = self._database
+        plan = self._plan
         entries = [database.entries.table(name) for name, _, _ in self._work.gathered.entries]
         if [(each.name, each.id, each.version) for each in entries if each] != self._work.gathered.entries:
             return GatherResult(is_stale=True)
@@ -212,7 +219,8 @@ class Evaluation:
     def _conflict_reads(self, filled: dict[str, int]) -> list[ReadPlan]:
         """A row that has caused an error might not have been inserted, had PostgreSQL seen the row that it conflicts
         with. So the statement runs once more, only to list the rows that it wants to insert."""
-        connection, found = self._database.connection, list[ReadPlan]()
+        connection = self._database.connection
+        found = list[ReadPlan]()
         try:
             self._fill()
             leave(self._database, self._plan.times)
@@ -263,7 +271,8 @@ class Evaluation:
         return found
 
     def _add_changes(self, found: GatherResult, before: list[Result]) -> None:
-        context, changed = self._work.context, self._changes(before)
+        context = self._work.context
+        changed = self._changes(before)
         found.dependent_reads = changes.dependent_reads(context, self._plan, changed)
         found.checks = changes.checks(context, self._plan, changed)
         found.steps = encoded_steps(context, list(changed.values()))
@@ -361,11 +370,13 @@ class Evaluation:
         return f"BEGIN; SET CONSTRAINTS ALL DEFERRED; {staged}"
 
     def _resume_sql(self, skipped: str = "'{}'") -> str:
-        plan, written = self._plan, [self._plan.tables[at].table for at in self._plan.written]
+        plan = self._plan
+        written = [self._plan.tables[at].table for at in self._plan.written]
         return loader.resume_rules_sql(written, plan.resolves_conflicts, skipped)
 
     def _session_sql(self) -> str:
-        plan, work = self._plan, self._work
+        plan = self._plan
+        work = self._work
         session = effects.session_after(work.gathered.session, work.earlier_effects, self._database.entries)
         script = [loader.set_clock_sql(work.gathered.values[-1], session, work.gathered.statement_us)]
         script += [effects.begin_sql(work.is_dry_run)]
@@ -430,7 +441,8 @@ class Evaluation:
 
     def _result(self, sql: str) -> GatherResult:
         """Runs the statement, and returns the first page of its result. The others go to files."""
-        connection, spool = self._database.connection, self._work.spool
+        connection = self._database.connection
+        spool = self._work.spool
         pages = self._pages(sql)
         first, has_more = next(pages)
         for number, (page, is_followed) in enumerate(pages, 1):
@@ -449,14 +461,16 @@ class Evaluation:
 
     def _pages(self, sql: str) -> Iterator[tuple[Cells, bool]]:
         """Yields each page, and whether another one follows."""
-        connection, is_spooled = self._database.connection, self._work.spool is not None
+        connection = self._database.connection
+        is_spooled = self._work.spool is not None
         page: Cells = []
         total = 0
         for row in chain.from_iterable(connection.stream(sql, self._params(), self.chunk_rows)):
             size = size_of(row)
             if is_spooled and page and (len(page) >= SPOOL_ROWS or total + size > SPOOL_BYTES):
                 yield page, True
-                page, total = [], 0
+                page = []
+                total = 0
             page.append(row)
             total += size
             if total > MAX_BYTES:
@@ -524,7 +538,8 @@ class Evaluation:
         removed = loader.parse_rows(before, table, stored.indexes, loader.ctids_in(after))
         added = loader.parse_rows(after, table, stored.indexes, loader.ctids_in(before))
         self._added += len(added)
-        entries, new = self._database.entries, [each.row for each in added]
+        entries = self._database.entries
+        new = [each.row for each in added]
         loader.refuse_new_names(entries, table, new, loader.named_in(entries, table, gathered))
         loader.refuse_unreadable(self._database.connection, table)
         if table.has_hidden_key:
@@ -555,7 +570,8 @@ def as_changes(stored: IndexedTable, removed: list[loader.FetchedRow], added: li
         deleted, inserted = (
             [tuple(entry) for each in group if (entry := each[at]) is not None] for group in (old, new)
         )
-        same, detail = set(deleted) & set(inserted), indexes.detail_of(index)
+        same = set(deleted) & set(inserted)
+        detail = indexes.detail_of(index)
         # A new value with the same hash must still be checked for conflicts.
         if detail.is_unique and not detail.is_lossless:
             old_values, new_values = (

@@ -30,7 +30,8 @@ class CheckExclusion(msgspec.Struct, array_like=True, tag="exclusion"):
         return with_database(evaluator, 0, self._compare, self.layer, StatementContext(database=self.check.database))
 
     def _compare(self, database: EmbeddedDatabase) -> bool:
-        table, index = self.check.child.table, self.check.constraint
+        table = self.check.child.table
+        index = self.check.constraint
         current = database.entries.by_id.get(table.id)
         if current is None or current.version != table.version:
             return False

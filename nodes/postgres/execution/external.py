@@ -28,7 +28,9 @@ from nodes.sql.gather.reads import ReadPlan
 from nodes.sql.gather.rows import Row
 from nodes.sql.plan import IndexedTable
 
-BATCH_ROWS, BATCH_BYTES = 5_000, 4 << 20  # of changed rows
+# of changed rows
+BATCH_ROWS = 5_000
+BATCH_BYTES = 4 << 20
 SMALL_FILES = 8  # a table with more files gets only its B-trees, because other indexes take long to build
 _SECRET = f"c{secrets.token_hex(12)}_"  # begins the names of the cursors, so that the code of users cannot move them
 _SIZES = "SELECT t.ctid, octet_length(ROW(t.*)::text) FROM {} AS t"
@@ -64,7 +66,8 @@ class ExternalEvaluation(Evaluation):
 
     def __init__(self, database: EmbeddedDatabase, task: EvaluateExternal) -> None:
         super().__init__(database, task.work)
-        self._task, self._connection = task, database.connection
+        self._task = task
+        self._connection = database.connection
         self._batch_count = self._changed_rows = 0
         self._insertions: list[str] = []
 
@@ -81,13 +84,15 @@ class ExternalEvaluation(Evaluation):
     def _try_to_fill(self, suspends: bool) -> list[Result]:
         """Always suspends the rules, because building an index afterwards is faster. A table that the transaction has
         truncated needs no WAL, and the rollback deletes its files."""
-        plan, tables = self._plan, [each.table for each in self._plan.tables]
+        plan = self._plan
+        tables = [each.table for each in self._plan.tables]
         script = [self._begin_sql(), "SET LOCAL synchronize_seqscans = off", "CALL txstore_mute(NULL, false)"]
         script += [loader.as_table(each, f"TRUNCATE {each.sql_name} CASCADE") for each in tables]
         script.append(loader.suspend_rules_sql(tables))
         skipped = ["'{}'"]
         for at, table in enumerate(tables):
-            name, loaded = quote_literal(table.sql_name), plan.projections.get(at, table.visible)
+            name = quote_literal(table.sql_name)
+            loaded = plan.projections.get(at, table.visible)
             numbers = [number for number, column in enumerate(table.visible, 1) if column in loaded]
             if at not in plan.written:
                 script.append(f"CALL txstore_allow_nulls({name}, ARRAY{numbers}::int2[])")
@@ -147,7 +152,8 @@ class ExternalEvaluation(Evaluation):
         found.change_files += self._insertions
 
     def _updated_and_deleted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
-        connection, name = self._connection, stored.table.sql_name
+        connection = self._connection
+        name = stored.table.sql_name
         for batch in self._batches(self._plan.written[number]):
             old = [ctid for (ctid,) in connection.rows(f"FETCH {len(batch)} FROM {_SECRET}old_ctids{number}")]
             new = connection.rows(f"CALL txstore_newest({quote_literal(name)}, '{' '.join(old)}')")[0][0].split()
@@ -162,7 +168,8 @@ class ExternalEvaluation(Evaluation):
 
     def _inserted(self, number: int, stored: IndexedTable) -> Iterator[Deltas]:
         unseen = f"NOT EXISTS (SELECT FROM {_SECRET}seen{number} AS s WHERE s.seen = t.ctid)"
-        query, nothing = f"{_SIZES.format(stored.table.sql_name)} WHERE {unseen}", self._select(stored, [])
+        query = f"{_SIZES.format(stored.table.sql_name)} WHERE {unseen}"
+        nothing = self._select(stored, [])
         self._connection.run(
             f"SET LOCAL enable_nestloop = off; DECLARE {_SECRET}new_ctids{number} NO SCROLL CURSOR FOR {query}"
         )
@@ -180,7 +187,8 @@ class ExternalEvaluation(Evaluation):
         return self._compare(stored, gathered, before, self._select(stored, ctids), key_prefix)
 
     def _save(self, found: GatherResult, deltas: Deltas) -> None:
-        context, plan = self._work.context, self._plan
+        context = self._work.context
+        plan = self._plan
         complete = {each.id: TableDelta(each) for stored in self._written for each in (stored.table, *stored.indexes)}
         complete |= deltas
         self._changed_rows += max(max(len(each.removed), len(each.added)) for each in deltas.values())
@@ -200,7 +208,9 @@ class ExternalEvaluation(Evaluation):
 
 def _split(delta: TableDelta) -> tuple[TableDelta, TableDelta]:
     """Separates the rows with new keys, which a later batch may still have to delete."""
-    table, first, last = delta.table, TableDelta(delta.table, delta.removed), TableDelta(delta.table)
+    table = delta.table
+    first = TableDelta(delta.table, delta.removed)
+    last = TableDelta(delta.table)
     freed = {rows.key_of(table, row) for row in delta.removed}
     for row in delta.added:
         (first if rows.key_of(table, row) in freed else last).added.append(row)
@@ -213,7 +223,8 @@ def _slices(sizes: list[int]) -> Iterator[slice]:
     for at, size in enumerate(sizes):
         if at > start and (at - start >= BATCH_ROWS or total + size > BATCH_BYTES):
             yield slice(start, at)
-            start, total = at, 0
+            start = at
+            total = 0
         total += size
     yield slice(start, len(sizes))
 

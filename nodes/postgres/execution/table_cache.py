@@ -51,7 +51,9 @@ class LockedCache:
     """Gives access to the copies until `unlock`."""
 
     def __init__(self, database: EmbeddedDatabase, lock: IO[str]) -> None:
-        self.database, self.connection, self.unlock = database, database.connection, lock.close
+        self.database = database
+        self.connection = database.connection
+        self.unlock = lock.close
         self.connection.send("DELETE FROM txstore_cached WHERE NOT EXISTS (SELECT FROM pg_class WHERE oid = relation)")
         found = self.connection.rows(f"SELECT relation, {', '.join(CopyState._fields)} FROM txstore_cached")
         self._states = {name: CopyState(*map(int, numbers)) for name, *numbers in found}
@@ -71,7 +73,8 @@ class LockedCache:
 
     def write(self, table: TableDef, state: CopyState, deleted: list[Row], added: list[Row]) -> None:
         """Deletes rows, adds rows, and sets the state, all at once."""
-        script, copies = [], []
+        script = []
+        copies = []
         if deleted:
             script.append((_delete_by_values_sql if table.has_hidden_key else _delete_by_key_sql)(table, deleted))
         if added:
@@ -105,7 +108,8 @@ def _delete_by_key_sql(table: TableDef, deleted: list[Row]) -> str:
 
 def _delete_by_values_sql(table: TableDef, deleted: list[Row]) -> str:
     """The copy lacks the hidden keys, so this scans it for as many equal rows. It fails unless it finds them all."""
-    name, records = table.sql_name, ", ".join([quote_literal(_record(table, row)) for row in deleted])
+    name = table.sql_name
+    records = ", ".join([quote_literal(_record(table, row)) for row in deleted])
     wanted = f"SELECT r::{name}::text AS r, count(*) FROM unnest(ARRAY[{records}]) AS r GROUP BY 1"
     found = (
         f"SELECT unnest((array_agg(t.ctid))[:w.count]) FROM {name} AS t JOIN ({wanted}) AS w ON w.r = ROW(t.*)::text"
@@ -139,7 +143,8 @@ class FillCopy(msgspec.Struct, array_like=True, tag="fill copy"):
     is_last: bool
 
     def run(self, evaluator: Evaluator) -> None:
-        table, added = self.table, rows.unpack(self.table, self.packed)
+        table = self.table
+        added = rows.unpack(self.table, self.packed)
         before = CopyState(table.id, table.version, self.ts, 0, self.number)
         after = before._replace(ts=self.ts if self.is_last else 0, pages=self.number + 1)
         with _locked(evaluator, namespace_of(table.name)) as cache:
@@ -214,7 +219,8 @@ class ReadCache(msgspec.Struct, array_like=True, tag="read cache"):
             return [each.ts for each in states], found
 
     def _advance(self, cache: LockedCache, table: TableDef, since: int, feeds: list[list[Any]]) -> CopyState:
-        state, until = cache.state(table), min([next_ts - 1 if next_ts else self.ts for _, next_ts in feeds])
+        state = cache.state(table)
+        until = min([next_ts - 1 if next_ts else self.ts for _, next_ts in feeds])
         if state.ts < since or until <= since < self.ts:  # copying again is faster than reading a large transaction
             return CopyState()
         if state.ts >= until:

@@ -62,7 +62,9 @@ from txstore.protocol.lexer import tokenize
 from txstore.protocol.requests import DEFAULT_TIMES, FIRST_TYPE_ID, Column
 from txstore.protocol.versions import RESTORE_ROWS
 
-TREE_BYTES, TREE_GROWTH = 8 << 20, 500  # a typed tree may have this size, and this much more for each character
+# a typed tree may have this size, and this much more for each character
+TREE_BYTES = 8 << 20
+TREE_GROWTH = 500
 
 # The plan shows every condition at a plain scan, because the embedded database's indexes are not those of the shards.
 _SWITCHES = ("indexscan", "indexonlyscan", "bitmapscan", "tidscan", "mergejoin", "memoize", "incremental_sort")
@@ -118,7 +120,9 @@ def _analyse(database: EmbeddedDatabase, sql: str, style: int, in_pages: bool, n
     if edits := literals + (date_parameters(stmt.sql, query, database.function) if plan.parameters else []):
         stmt = stmt.edited(edits)
         plan, query = describe(database, stmt.sql)
-    plan.text, plan.names, plan.is_reusable = normalized(sql), stmt.names, not literals
+    plan.text = normalized(sql)
+    plan.names = stmt.names
+    plan.is_reusable = not literals
     if stmt.is_explained:
         _mark_explained(database, plan, sql, query)
     if plan.kind in (BLOCK, CALL) or _runs_code(database, query):
@@ -212,7 +216,8 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
         raise NotSupported("CALL of one of the store's own procedures")
     if any(each.type == "REFCURSOR" for each in plan.columns):
         raise NotSupported("a function that returns a cursor: return SETOF its rows")
-    sql, targets = adapted_block(sql) if plan.kind == BLOCK else sql, _targets(database, query)
+    sql = adapted_block(sql) if plan.kind == BLOCK else sql
+    targets = _targets(database, query)
     context = context_of_block(database, sql) if plan.kind == BLOCK else database.context
     gathered = GatherPlan(sql, plan.parameters, times=plan.times, context=context, runs_code=True)
     GatherPlanner(gathered, database.entries, database.entry_of, database).write_to(targets)
@@ -225,7 +230,8 @@ def _plan_code(database: EmbeddedDatabase, plan: Plan, sql: str, query: Node) ->
     used += [each for each, _ in gathered.sequences]
     plan.entries = list(dict.fromkeys([(each.name, each.id, each.version) for each in used]))
     plan.changed = [] if plan.is_explained else [each.name for each in targets]
-    plan.gathered, plan.catalog = gathered, database.entries.version
+    plan.gathered = gathered
+    plan.catalog = database.entries.version
     plan.outline = outline(plan)
     _add_name_dependencies(database.entries, plan, set(), query)
     return plan
@@ -367,7 +373,8 @@ def _plan_pushdown(database: EmbeddedDatabase, plan: Plan, query: Node) -> Table
         plan.pushdown = None
     if plan.pushdown is not None and table is not None:
         plan.pushdown.table = without_ddl(table)
-        plan.entries, plan.changed = [(table.name, table.id, table.version)], [table.name] if changes else []
+        plan.entries = [(table.name, table.id, table.version)]
+        plan.changed = [table.name] if changes else []
     return table
 
 
@@ -464,7 +471,8 @@ def _bind_in_advance(
     database: EmbeddedDatabase, plan: Plan, gathered: GatherPlan, table: TableDef | None, query: Node
 ) -> None:
     """Sets `gathered.bound_plan`, or else may raise Untranslatable. `table` is the first one of the query."""
-    planner, entries = BoundPlanner(query, gathered, database.entry_of, database), database.entries
+    planner = BoundPlanner(query, gathered, database.entry_of, database)
+    entries = database.entries
     refuse_other_sessions([each.table for each in gathered.tables], database.context)
     if any(each.table.detail == MaterializedViewDef(False) for each in gathered.tables):
         return
@@ -521,7 +529,10 @@ def _constraints(database: EmbeddedDatabase, stmt: text.StatementText) -> tuple[
 
 _SYSTEM_COLUMNS = {"-1": "ctid", "-2": "xmin", "-3": "cmin", "-4": "xmax", "-5": "cmax", "-6": "tableoid"}
 _SIZES = re.compile("pg_(relation|total_relation|table|indexes|database|tablespace)_size")
-_TIDS, _REGCLASS, _RECORD = ("27", "1010"), "2205", "2249"  # ids of types; the second is tid[]
+# ids of types; the second is tid[]
+_TIDS = ("27", "1010")
+_REGCLASS = "2205"
+_RECORD = "2249"
 _TYPE_FIELDS = ("vartype", "consttype", "paramtype", "resulttype", "funcresulttype", "aggtype", "wintype")
 _COMPARING = ("OPEXPR", "SCALARARRAYOPEXPR", "TARGETENTRY", "WINDOWFUNC", "RANGETBLENTRY")
 

@@ -123,7 +123,8 @@ def _as_create_table(stmt: StatementText, tokens: list[Token]) -> StatementText:
     parts = _match(_INTO, tokens)
     if not parts:
         raise BadRequest("syntax error after INTO", sqlstate="42601")
-    start, end = parts["name"][0].start, parts["name"][-1].end
+    start = parts["name"][0].start
+    end = parts["name"][-1].end
     head = f"CREATE {'TEMP ' * ('temp' in parts)}TABLE {stmt.sql[start:end]} AS "
     return stmt.edited([(Token("", 0, 0), head), _blank(Token("", tokens[0].start, end))])
 
@@ -134,7 +135,9 @@ def _as_create_table(stmt: StatementText, tokens: list[Token]) -> StatementText:
 def with_temp_schema(stmt: StatementText, context: StatementContext) -> StatementText:
     """Replaces `pg_temp` with the session's schema. Raises NotSupported for that of another session."""
     tokens = tokenize(stmt.sql) if temporary.ALIAS in stmt.sql.lower() else []
-    words, own, edits = [each.text for each in tokens], context.temp_schema, Edits()
+    words = [each.text for each in tokens]
+    own = context.temp_schema
+    edits = Edits()
     for at, word in enumerate(words):
         if temporary.schema_of(word.strip('"')) not in ("", own):
             raise _of_other_session()
@@ -158,7 +161,8 @@ def _of_other_session() -> NotSupported:
 def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementText, bool]:
     """Returns the statement for PostgreSQL, and whether it needs the temporary schema. That comes first on the search
     path, so a new object that is not temporary gets the name of the next schema."""
-    own, edits = database.context.temp_schema, list(creation.edits)
+    own = database.context.temp_schema
+    edits = list(creation.edits)
     schema = name(creation.name[-3].text) if len(creation.name) > 1 else ""
     if not own and (creation.is_temporary or schema == temporary.ALIAS):
         raise NotSupported("temporary objects outside a session of PostgreSQL's protocol, or in a DO block")
@@ -183,7 +187,8 @@ def placed(database: EmbeddedDatabase, creation: Creation) -> tuple[StatementTex
 
 def context_of_block(database: EmbeddedDatabase, sql: str) -> StatementContext:
     """Nothing places what a DO block creates in its trial run. So the temporary schema moves to the end of its path."""
-    context, entries = database.context, database.entries
+    context = database.context
+    entries = database.entries
     schema = entries.schema(context.temp_schema)
     if schema is None or context.search_path[:1] != (context.temp_schema,) or "create" not in identifiers_in(sql):
         return context
@@ -195,7 +200,8 @@ def context_of_block(database: EmbeddedDatabase, sql: str) -> StatementContext:
 
 def _is_view_of_temporary(database: EmbeddedDatabase, creation: Creation) -> bool:
     """Such a view is temporary too. A trial shows what it needs."""
-    connection, own = database.connection, quote_literal(database.context.temp_schema)
+    connection = database.connection
+    own = quote_literal(database.context.temp_schema)
     if creation.kind not in ("view", "recursive view"):
         return False
     needs = f"""SELECT FROM pg_rewrite AS r JOIN pg_depend ON objid = r.oid JOIN pg_class AS c ON c.oid = refobjid
@@ -213,7 +219,8 @@ def _is_view_of_temporary(database: EmbeddedDatabase, creation: Creation) -> boo
 
 
 def _first_schema(database: EmbeddedDatabase) -> str:
-    own, path = database.context.temp_schema, database.context.search_path
+    own = database.context.temp_schema
+    path = database.context.search_path
     existing = {own, *[each for (each,) in database.connection.rows("SELECT nspname FROM pg_namespace")]}
     for each in path[path[:1] == (own,) :]:
         if each in existing:
@@ -226,7 +233,8 @@ def _first_schema(database: EmbeddedDatabase) -> str:
 
 def fill_of(database: EmbeddedDatabase, creation: Creation, table: PgObject) -> Fill:
     """Returns what gives the new or emptied table its rows."""
-    context, is_new = database.context, creation.kind != "refresh"
+    context = database.context
+    is_new = creation.kind != "refresh"
     if table.query:  # PostgreSQL has printed it for the default search path
         context = replace(context, search_path=("public",), temp_schema="", refilled=table.sql_name)
         context = replace(context, role_id=table.privileges.owner, is_definer=True)

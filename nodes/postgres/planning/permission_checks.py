@@ -48,7 +48,8 @@ def check(
             raise
         if not plan.is_explained and any(_writes(database, node) for node in tree.walk(query)):
             error.info.detail = {**error.info.detail, DENIED_WRITE: True}
-        plan.denial, plan.is_reusable = error.info, False
+        plan.denial = error.info
+        plan.is_reusable = False
 
 
 def refuse_explaining_barriers(database: EmbeddedDatabase, relation_ids: set[str]) -> None:
@@ -101,7 +102,8 @@ def _check_sequences(database: EmbeddedDatabase, statement: Node) -> None:
     """PostgreSQL checks only when it calls the function, but the gateway draws the values before that."""
     calls = [node for node in tree.walk(statement) if node[""] == "FUNCEXPR" and "datum" in (node["args"] or [{}])[0]]
     for function, datum in {(database.function(each["funcid"]), each["args"][0]["datum"][:4]) for each in calls}:
-        id, needed = int.from_bytes(datum, "little"), _SEQUENCE_PRIVILEGES.get(function)
+        id = int.from_bytes(datum, "little")
+        needed = _SEQUENCE_PRIVILEGES.get(function)
         held = f"has_sequence_privilege({database.context.role_id}, oid, '{needed}')"
         query = f"SELECT relname, {held} FROM pg_class WHERE oid = {id}"
         for name, is_held in database.connection.rows(query) if needed else ():

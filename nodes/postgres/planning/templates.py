@@ -137,7 +137,9 @@ class _CandidateFinder:
 
     def __init__(self, database: EmbeddedDatabase, split: SplitText, plan: Plan, arrays: list[Node]) -> None:
         self._arrays = set(map(id, arrays))  # these stand for IN lists
-        self._database, self._split, self._times = database, split, plan.times
+        self._database = database
+        self._split = split
+        self._times = plan.times
         parts = [part for pair in zip(split.pieces, split.literals, strict=True) for part in pair]
         starts = list(accumulate([len(part.encode()) for part in parts]))[::2]
         self._by_location = {str(start): at for at, start in enumerate(starts) if split.kinds[at]}
@@ -178,7 +180,8 @@ class _CandidateFinder:
     def _candidate(self, expression: Node) -> _Candidate | None:
         node = parent = expression
         while argument := self._converted(node):
-            parent, node = node, argument
+            parent = node
+            node = argument
         at = self._by_location.get(node["location"]) if node[""] == "CONST" else None
         if at is None or _TYPE_PREFIX.search(self._split.pieces[at][-20:]):  # `date $1` is a syntax error
             return None
@@ -189,7 +192,9 @@ class _CandidateFinder:
             return None  # both change how PostgreSQL reads the literal
         is_widened = self._split.kinds[at] != STRING and parent.get("funcformat") == _IMPLICIT_CAST
         if is_widened and len(parent["args"]) == 1 and _TYPES.get(int(parent["funcresulttype"])) in (NUMERIC, DOUBLE):
-            node, type = parent, _TYPES[int(parent["funcresulttype"])]  # only a bare parameter can name a key
+            # only a bare parameter can name a key
+            node = parent
+            type = _TYPES[int(parent["funcresulttype"])]
         return _Candidate(at, type, node, expression) if has_plain_form(type, self._split.value(at)) else None
 
     def _converted(self, node: Node) -> Node | None:
@@ -231,7 +236,8 @@ class _CandidateFinder:
         return node[""] == "FUNCEXPR" and self._database.function(node["funcid"]) in CLOCK_POSITIONS
 
     def _is_in(self, variable: Node, query: Node, indexed: dict[str, str]) -> bool:
-        sources, number = query["rtable"] or [], int(variable["varattno"])
+        sources = query["rtable"] or []
+        number = int(variable["varattno"])
         source = dict(enumerate(sources, 1)).get(int(variable["varno"]), {}) if variable["varlevelsup"] == "0" else {}
         table = self._database.entry_of(source["relid"]) if source.get("rtekind") == RELATION else None
         if table is None or table.kind != TABLE or not 0 < number <= len(table.visible):
@@ -253,7 +259,8 @@ def _assigned(node: Node) -> list[Node]:
 
 def _translated(database: EmbeddedDatabase, candidate: _Candidate, number: int) -> TypedExpr:
     """Returns the candidate's expression over the parameter with this number. Raises Untranslatable."""
-    scope, parameter = Scope(database, None, -1), TypedExpr(candidate.type.removesuffix("[]"), f"?{number}")
+    scope = Scope(database, None, -1)
+    parameter = TypedExpr(candidate.type.removesuffix("[]"), f"?{number}")
     scope.override = lambda node: parameter if node is candidate.node else None
     found = scope.element_of(candidate.expression, scope.translate)
     if found.may_fail and candidate.type.endswith("[]"):

@@ -153,7 +153,8 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
         return with_database(evaluator, work.catalog_ts, self._run, work.layer, work.gathered.plan.context)
 
     def _run(self, database: EmbeddedDatabase) -> CodeResult:
-        work, discovery = self.task.work, replace(self.discovery, footprint=None)
+        work = self.task.work
+        discovery = replace(self.discovery, footprint=None)
         if (footprint := self.discovery.footprint) is not None:
             work = _expecting(database, work, footprint)
             keys = _immediate_keys(work.gathered.plan, discovery)
@@ -165,7 +166,8 @@ class EvaluateCode(msgspec.Struct, array_like=True, tag="code"):
 
 def _expecting(database: EmbeddedDatabase, work: EvaluateGathered, footprint: Footprint) -> EvaluateGathered:
     """Extends the task of a first run."""
-    known, plan = database.entries, work.gathered.plan
+    known = database.entries
+    plan = work.gathered.plan
     names = [*[plan.tables[at].table.name for at in plan.written], *footprint.written]
     planner = NestedPlanner(plan, known, database.entry_of, database)
     planner.write_to([each for each in map(known.table, names) if each and each.kind == TABLE])
@@ -185,7 +187,8 @@ class _Run(Evaluation):
 
     def discover(self, discovery: Discovery, is_external: bool, whole: set[int]) -> CodeResult:
         """It has all rows of the tables at the positions `whole`."""
-        database, plan = self._database, self._plan
+        database = self._database
+        plan = self._plan
         self._discovery = discovery
         self._is_large = is_external or sum(map(len, self._rows)) > loader.ANALYSED_ROWS
         self._outcome = outcome = CodeResult(GatherResult(is_stale=True), plan, self._work.gathered.entries, discovery)
@@ -198,7 +201,8 @@ class _Run(Evaluation):
         self._recorder = Recorder()
         self._missing_functions = database.missing_functions  # its query must not get the client's search path
         outcome.found = self.run()
-        outcome.notices, outcome.seq_starts = self._recorder.notices, self._work.seq_states
+        outcome.notices = self._recorder.notices
+        outcome.seq_starts = self._work.seq_states
         if self._locked_ids is not None and database.connection.is_open:
             dependencies = _Dependencies(database, self._work, self._recorder, outcome, self._code)
             dependencies.add(self._locked_ids, self._before, whole)
@@ -216,7 +220,8 @@ class _Run(Evaluation):
     def _load(self, entries: list[TableDef]) -> None:
         """One routine's search path also holds for those that it calls. Computed names and queries of the catalogs
         may need any entry."""
-        database, known = self._database, self._database.entries
+        database = self._database
+        known = self._database.entries
         names = {*self._discovery.exact_keys, *[each.trigger for each in self._discovery.events]}
         own = [known.by_name[each] for each in {*names, *[name for name, _, _ in self._work.gathered.entries]}]
         in_text = self._identifiers
@@ -224,7 +229,8 @@ class _Run(Evaluation):
         while True:
             reached = database.with_named([*own, *known.mentioned(in_text | words)])
             self._code = [each for each in reached if each.kind in ROUTINES]
-            before, words = words, set[str]().union(*[routines.names_in(each.script) for each in self._code])
+            before = words
+            words = set[str]().union(*[routines.names_in(each.script) for each in self._code])
             if words == before:
                 break
         may_change = self._discovery.is_block or "execute" in words or any(is_recorded(e.script) for e in self._code)
@@ -249,11 +255,14 @@ class _Run(Evaluation):
 
     def _constraint_triggers(self) -> tuple[list[str], list[str]]:
         """Returns the ids of the deferrable triggers that are deferred now, and those of the others."""
-        database, discovery = self._database, self._discovery
+        database = self._database
+        discovery = self._discovery
         parts = [part for at in self._plan.written for part in database.entries.parts(self._plan.tables[at].table)]
         names = {self._ids[each.name]: each.name for each in parts if each.script.startswith("CREATE CONSTRAINT")}
         query = f"SELECT oid, tginitdeferred FROM pg_trigger WHERE tgdeferrable AND oid = ANY({_ids(list(names))})"
-        fired, deferred, immediate = {each.trigger for each in discovery.events}, list[str](), list[str]()
+        fired = {each.trigger for each in discovery.events}
+        deferred = list[str]()
+        immediate = list[str]()
         for id, initially in database.connection.rows(query) if names else ():
             waits = is_deferred(discovery.modes, names[id], DEFERRED if initially == "t" else DEFERRABLE)
             (deferred if waits or names[id] in fired else immediate).append(id)
@@ -271,7 +280,8 @@ class _Run(Evaluation):
         return "; ".join(script)
 
     def _session_sql(self) -> str:
-        discovery, script = self._discovery, []
+        discovery = self._discovery
+        script = []
         if events := [(self._ids[each.trigger], each.role, each.old, each.new) for each in discovery.events]:
             encoded = quote_literal(msgspec.json.encode(events).decode())
             script.append(f"CALL txstore_queue_events({_ids(list({each[0] for each in events}))}, {encoded})")
@@ -311,7 +321,8 @@ class _Run(Evaluation):
         return found
 
     def _result(self, sql: str) -> GatherResult:
-        connection, discovery = self._database.connection, self._discovery
+        connection = self._database.connection
+        discovery = self._discovery
         sql = self._firing_sql() if discovery.events else sql
         free = self._select_all(list(discovery.peeked), "")
         settings = {f"enable_{name}": "off" for name in (*_SWITCHES, *([] if self._uses_indexes else ["indexscan"]))}
@@ -369,7 +380,8 @@ class _Run(Evaluation):
             connection.close()
             raise
         self._locked_ids = self._aside("CALL txstore_used_sequences(NULL)")[0][0].split()
-        peeked, self._discovery.peeked = self._discovery.peeked, {}
+        peeked = self._discovery.peeked
+        self._discovery.peeked = {}
         touched = {} if self._recorder.changes_schema else self._touched(list(peeked), free)
         for at, (scan, packed) in peeked.items():
             table = self._plan.tables[at].table
@@ -382,7 +394,8 @@ class _Run(Evaluation):
 
     def _cannot_count(self) -> bool:
         """Returns whether the run has used an unknown sequence, or has large changes with arbitrary values."""
-        plan, drawn = self._plan, self._discovery.drawn
+        plan = self._plan
+        drawn = self._discovery.drawn
         used = filter(None, map(self._database.entry_of, self._locked_ids or ()))
         if {each.id for each in used if each.kind == SEQUENCE} - {each.id for each, _ in plan.sequences}:
             return True
@@ -413,11 +426,13 @@ class _Run(Evaluation):
 
     def _aside(self, script: str) -> list[list[str]]:
         """Runs our own query between `enter` and `leave`."""
-        database, times = self._database, self._plan.times
+        database = self._database
+        times = self._plan.times
         return database.connection.rows(f"{leave_sql(database, times)}; {script}; {enter_sql(database, times)}")
 
     def _capture_events(self) -> None:
-        database, recorder = self._database, EventRecorder()
+        database = self._database
+        recorder = EventRecorder()
         database.connection.sandbox = recorder
         try:
             self._aside(f"CALL txstore_capture_events({_ids(self._deferred)}); SELECT")
@@ -434,7 +449,8 @@ class _Run(Evaluation):
             name = self._database.entries.by_name[each.table].sql_name
             filled[name] = filled.get(name, 0) + 2
         # The reports tell the number of new rows even if the run has failed, which spares it a VACUUM.
-        versions, discovery = self._recorder.versions, self._discovery
+        versions = self._recorder.versions
+        discovery = self._discovery
         is_counted = versions is not None and not discovery.omits_details and not discovery.has_run_ddl
         for at in self._plan.written:
             count = [table for table, _ in versions or ()].count(str(at))
@@ -462,9 +478,14 @@ class _Dependencies:
         outcome: CodeResult,
         code: list[TableDef],
     ) -> None:
-        self._database, self._work, self._recorder, self._outcome = database, work, recorder, outcome
+        self._database = database
+        self._work = work
+        self._recorder = recorder
+        self._outcome = outcome
         code = [*code, *filter(None, map(database.entry_of, sorted(recorder.functions)))]  # dynamic SQL calls others
-        self._plan, self._discovery, self._code = outcome.plan, outcome.discovery, code
+        self._plan = outcome.plan
+        self._discovery = outcome.discovery
+        self._code = code
         self._planner = NestedPlanner(self._plan, database.entries, database.entry_of, database)
         scripts = [self._plan.sql, *[each.script for each in code]]
         self._catches = any(routines.may_catch_violations(database.entries, each) for each in scripts)
@@ -473,10 +494,14 @@ class _Dependencies:
         outcome.lock_timeout_ms = lock_timeout_ms(code, effects.assigned_values(database.connection, "lock_timeout"))
 
     def add(self, locked_ids: list[str], before: list[Result], whole: set[int]) -> None:
-        planner, outcome, discovery = self._planner, self._outcome, self._discovery
+        planner = self._planner
+        outcome = self._outcome
+        discovery = self._discovery
         assumed = _assumptions(self._plan, discovery)
-        statements, versions = self._permitted(self._statements()), self._versions()
-        planner.known, planner.peeks_all = set(discovery.known), discovery.peeks_all
+        statements = self._permitted(self._statements())
+        versions = self._versions()
+        planner.known = set(discovery.known)
+        planner.peeks_all = discovery.peeks_all
         planner.versions = None if versions is None else {at: [e.row for e in each] for at, each in versions.items()}
         planner.add_writes([statement for statement, _ in statements])
         for statement, executions in statements:
@@ -493,8 +518,10 @@ class _Dependencies:
         outcome.writes = any(writes) or discovery.is_replayed or bool(self._recorder.functions & (NEXTVAL | SETVAL))
         outcome.writes_at_once = writes[0] if writes else discovery.is_replayed
         if needs_details and discovery.omits_details and not discovery.has_overflowed:  # the next run will have them
-            outcome.plan, outcome.is_complete = replace(outcome.plan, scans=[], rounds=[]), False
-            outcome.found.dependent_reads, outcome.found.needed_tables = [], set()
+            outcome.plan = replace(outcome.plan, scans=[], rounds=[])
+            outcome.is_complete = False
+            outcome.found.dependent_reads = []
+            outcome.found.needed_tables = set()
         else:
             discovery.known = planner.known
         discovery.is_bulk |= self._recorder.is_bulk
@@ -527,7 +554,8 @@ class _Dependencies:
                 self._outcome.table_lock = replace(request, table=without_ddl(table))
 
     def _needs_details(self, whole: set[int]) -> bool:
-        recorder, planner = self._recorder, self._planner
+        recorder = self._recorder
+        planner = self._planner
         if recorder.has_generic_scans or recorder.repeats_scans or planner.joins_written_rows:
             return True
         return bool(self._discovery.exact_keys) or not whole.issuperset(self._conflicting_tables())
@@ -539,7 +567,9 @@ class _Dependencies:
 
     def _statements(self) -> list[tuple[Node, Executions]]:
         """Nothing is read or locked for a statement that PostgreSQL has planned, and then denied."""
-        database, error, plans = self._database, self._outcome.found.error, list(self._recorder.plans.items())
+        database = self._database
+        error = self._outcome.found.error
+        plans = list(self._recorder.plans.items())
         if error is not None and error.sqlstate == "42501" and self._recorder.is_last_plan_new:
             used = filter(None, map(database.entry_of, relations_in(plans[-1][0])))
             if error.message in [f"permission denied for {each.kind} {each.short_name}" for each in used]:
@@ -564,11 +594,13 @@ class _Dependencies:
 
     def _versions(self) -> dict[int, list[loader.FetchedRow]] | None:
         """Returns None if they are unknown. A row may be unreadable, because it has not passed all checks yet."""
-        reported, found = None if self._discovery.omits_details else self._recorder.versions, {}
+        reported = None if self._discovery.omits_details else self._recorder.versions
+        found = {}
         if reported is None or self._discovery.has_run_ddl or self._discovery.reads_whole_tables:
             return None
         for at in self._plan.written:
-            stored, records = self._plan.tables[at], [record for table, record in reported if table == str(at)]
+            stored = self._plan.tables[at]
+            records = [record for table, record in reported if table == str(at)]
             result = cast("Result", _Records(records, len(_reported_items(self._plan, at))))
             try:
                 found[at] = loader.parse_rows(result, stored.table, stored.indexes, set())
@@ -579,7 +611,9 @@ class _Dependencies:
         return found
 
     def _add_sequences(self, locked_ids: list[str]) -> None:
-        database, plan, functions = self._database, self._planner.plan, self._recorder.functions
+        database = self._database
+        plan = self._planner.plan
+        functions = self._recorder.functions
         used = [without_ddl(each) for id in locked_ids if (each := database.entry_of(id)) and each.kind == SEQUENCE]
         samples = any(database.function(id) in SEQUENCE_STATES for id in functions if int(id) < FIRST_USER_ID)
         sampled = [*self._planner.sampled.values(), *(used if samples or self._recorder.changes_schema else ())]
@@ -592,7 +626,8 @@ class _Dependencies:
 
     def _exact_keys(self) -> set[str]:
         """A check after the whole statement is too late if a handler or a later write could mend the violation."""
-        found, operations = set(), self._planner.operations
+        found = set()
+        operations = self._planner.operations
         for each in _immediate_keys(self._planner.plan, self._discovery):
             may_catch = self._catches and (each.child in operations or each.parent in operations)
             if may_catch or self._planner.may_mend(each):
@@ -601,27 +636,33 @@ class _Dependencies:
 
     def _add_conflicts(self, versions: dict[int, list[loader.FetchedRow]] | None, before: list[Result]) -> None:
         """No plan shows the rows that a unique index would find."""
-        planner, found, context = self._planner, self._outcome.found, self._work.context
+        planner = self._planner
+        found = self._outcome.found
+        context = self._work.context
         if versions is None:
             for at in self._conflicting_tables():
                 planner.add_table(at)
             return
-        plan, plans = replace(self._plan, resolves_conflicts=True), list[ReadPlan]()
+        plan = replace(self._plan, resolves_conflicts=True)
+        plans = list[ReadPlan]()
         for number, (at, new) in enumerate(versions.items()):
             stored = plan.tables[at]
             is_comparable = new and before and not self._work.is_dry_run and not stored.table.has_hidden_key
             old = loader.parse_rows(before[number], stored.table, stored.indexes, set()) if is_comparable else []
-            deltas, keys = as_changes(stored, old, new), {rows.key_of(stored.table, each.row) for each in old}
+            deltas = as_changes(stored, old, new)
+            keys = {rows.key_of(stored.table, each.row) for each in old}
             deltas[stored.table.id].added = [e.row for e in new if rows.key_of(stored.table, e.row) not in keys]
             plans += changes.conflict_reads(context, plan, stored, deltas)
         for each in [each for each in plan.references if each.key.name in self._discovery.exact_keys and found.error]:
             child, parent = sides_of(each.detail, plan.tables[each.child], plan.tables[each.parent])
             wanted = {child.key_in(version.row) for version in versions.get(each.child, ())}
             plans.append(parent.find(context, [key for key in wanted if None not in key]))
-        found.dependent_reads, found.needed_tables = [each for each in plans if each.parts], set()
+        found.dependent_reads = [each for each in plans if each.parts]
+        found.needed_tables = set()
 
     def _add_entries(self) -> None:
-        outcome, ids = self._outcome, {id for printed in self._recorder.plans for id in relations_in(printed)}
+        outcome = self._outcome
+        ids = {id for printed in self._recorder.plans for id in relations_in(printed)}
         if self._work.explains:  # PostgreSQL may have inlined a function that uses such a view
             with self._deferring_refusals():
                 refuse_explaining_barriers(self._database, ids)
@@ -659,7 +700,8 @@ class _Records:
 
     def __init__(self, records: list[str], width: int) -> None:
         self._rows = [_FIELD.findall(f"{each[1:-1]},") for each in records]
-        self.ntuples, self.nfields = len(records), width
+        self.ntuples = len(records)
+        self.nfields = width
 
     def get_value(self, row: int, column: int) -> bytes | None:
         field: str = self._rows[row][column]
@@ -670,7 +712,8 @@ class _Records:
 
 def _reported_items(plan: GatherPlan, at: int) -> list[str]:
     """Leaves out the ctid, and the values by which no row is looked up."""
-    table, items = plan.tables[at].table, loader.selected_items(plan.tables[at].table, plan.tables[at].indexes)
+    table = plan.tables[at].table
+    items = loader.selected_items(plan.tables[at].table, plan.tables[at].indexes)
     keys = {column for each in plan.references if each.child == at for column in each.detail.columns}
     keys |= {column for each in plan.tables[at].indexes for column in detail_of(each).columns}
     for number, column in enumerate(table.visible, 1):

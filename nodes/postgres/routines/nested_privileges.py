@@ -22,7 +22,9 @@ class NestedPrivileges:
     """`statements` are the first plans of the `recorder`, in its order."""
 
     def __init__(self, database: EmbeddedDatabase, recorder: Recorder, statements: list[Node]) -> None:
-        self._database, self._recorder, self._statements = database, recorder, statements
+        self._database = database
+        self._recorder = recorder
+        self._statements = statements
         self._roles = [recorder.planners[each] for each in recorder.plans]
         self.refusal = ""
 
@@ -52,7 +54,8 @@ class NestedPrivileges:
 
     def _has_known_role(self, at: int) -> bool:
         """Only a scan surely reports its own role. Another statement may have got the role of a failed planning."""
-        nodes, ranges = list(tree.walk(self._statements[at])), self._statements[at]["rtable"]
+        nodes = list(tree.walk(self._statements[at]))
+        ranges = self._statements[at]["rtable"]
         if self._tables([ranges[int(each["scanrelid"]) - 1] for each in nodes if each.get("scanrelid", "0") != "0"]):
             return "" not in self._roles[at]
         return all(

@@ -19,7 +19,8 @@ from txstore.errors import truncate_message
 MAX_EXACT_BYTES = 16 << 20  # of plans; later ones only tell their tables
 EXECUTION_BYTES = 700  # so about 20,000 executions are examined
 MAX_BYTES = 64 << 20
-MAX_VERSIONS, MAX_VERSION_BYTES = 20_000, 16 << 20
+MAX_VERSIONS = 20_000
+MAX_VERSION_BYTES = 16 << 20
 BULK_REPORTS = 1_000  # of rows or of plans; so many cost more than the rest of a run
 MAX_NOTICE_BYTES = 256 << 10
 
@@ -28,14 +29,18 @@ OWN_TIMES_SQL = "SELECT " + ", ".join(
     [f"pg_catalog.encode(pg_catalog.{type}_send('now'), 'hex')" for type in ("timestamptz", "timestamp", "time")]
 )
 
-_VERSION, _EVENT = "TX002", "TX004"  # see setup/40-routines.sql
+# see setup/40-routines.sql
+_VERSION = "TX002"
+_EVENT = "TX004"
 _TABLE_LOCK = "TX006"  # see setup/43-locks.sql
 _PROBE = "TX010"  # see setup/42-probes.sql
 _VALUE = re.compile(r":constvalue \d+ \[[^\]]*+\]")
 _ESTIMATE = re.compile(r" :(?:location|stmt_len|[a-z.]*(?:startup_cost|total_cost|plan_rows)) [-+.\de]+")
 _SCAN = re.compile(r"\{(?:SEQ|INDEX|INDEXONLY|BITMAPHEAP|TID|TIDRANGE|SAMPLE)SCAN ")
 _FUNCTION = re.compile(r" :funcid (\d+) ")
-NEXTVAL, SETVAL = {"1574"}, {"1576", "1765"}  # the ids of these functions
+# the ids of these functions
+NEXTVAL = {"1574"}
+SETVAL = {"1576", "1765"}
 
 
 def functions_in(tree: str) -> set[str]:

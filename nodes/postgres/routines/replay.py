@@ -92,7 +92,9 @@ class ReplayRecorder(Recorder):
 
     def __init__(self, database: EmbeddedDatabase, is_replayed: bool, has_rows: bool) -> None:
         super().__init__()
-        self._database, self._is_replayed, self._has_rows = database, is_replayed, has_rows
+        self._database = database
+        self._is_replayed = is_replayed
+        self._has_rows = has_rows
         self._running = self._top = _Record(contains_ddl=True)
         self._records = [self._top]
         self._routines: set[str] = set()  # the names in all stacks
@@ -175,7 +177,9 @@ class ReplayRecorder(Recorder):
         is_misplaced = self._database.entries.schema(temp_schema) and record.search_path.startswith(temp_schema)
         if is_misplaced and any(tokens[0].text == "create" for tokens in split_statements(record.sql)):
             return "CREATE in a function while the session has a temporary schema: use another session"
-        record.is_ddl, self.changes_schema, self._is_exact = True, True, False
+        record.is_ddl = True
+        self.changes_schema = True
+        self._is_exact = False
         while record.parent is not None:
             record = record.parent
             record.contains_ddl = True
@@ -185,7 +189,8 @@ class ReplayRecorder(Recorder):
 
     def replay(self, may_be_caught: bool) -> list[Replayed]:
         """Call it before the rollback. Raises NotSupported."""
-        connection, ids = self._database.connection, ",".join(self.functions)
+        connection = self._database.connection
+        ids = ",".join(self.functions)
         query = f"SELECT oid, proname FROM pg_catalog.pg_proc WHERE oid OPERATOR(pg_catalog.=) ANY('{{{ids}}}')"
         names = dict(connection.rows(query))  # under the client's search path
         kept = {self._top, *self._marks[: int(connection.rows("SHOW txstore.recorded")[0][0])]}
@@ -215,7 +220,8 @@ class ReplayRecorder(Recorder):
     def _refuse_untrusted_code(self, role: int) -> None:
         """By adding lines to its stack, code could pass off its writes as part of a definer's failed statement. The
         definer would then act on writes that the replay leaves out."""
-        database, roles = self._database, self._database.roles
+        database = self._database
+        roles = self._database.roles
         if roles.is_member(database.context.role_id, role):
             return
         owners = [
@@ -259,7 +265,8 @@ class ReplayRecorder(Recorder):
                 raise _refusal("reading back rows that LIMIT or a window has chosen in any order", "add ORDER BY")
 
     def _context_of(self, record: _Record) -> StatementContext:
-        context, role = self._database.context, self._database.roles.by_name.get(record.role)
+        context = self._database.context
+        role = self._database.roles.by_name.get(record.role)
         if role is None:
             raise _refusal(f"the role {record.role}, which is internal or was just renamed,", "try again")
         path = [schema for schema in resolve_search_path(record.search_path, record.role) if schema != "pg_temp"]

@@ -17,7 +17,8 @@ _SYSTEM_SCHEMAS = ("public", "pg_catalog", "information_schema")
 
 def _settings(database: EmbeddedDatabase) -> dict[str, str]:
     """Returns the SQL for the values of the settings in which the task's context differs from the defaults."""
-    entries, found = database.entries, dict[str, str]()
+    entries = database.entries
+    found = dict[str, str]()
     # Leaving out the schemas that do not exist spares most sessions these statements.
     path = [
         each for each in entries.search_path if database.is_changing or each in _SYSTEM_SCHEMAS or entries.schema(each)

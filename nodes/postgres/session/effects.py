@@ -59,11 +59,13 @@ def reported(connection: PostgresConnection, plan: GatherPlan) -> list[Effect]:
     """Returns the effects of the statement that has just succeeded. Raises NotSupported or TooLarge."""
     if not connection.effects:
         return []
-    reports, found = _reports(connection), list[Effect]()
+    reports = _reports(connection)
+    found = list[Effect]()
     count = int(connection.rows("SHOW txstore.effects")[0][0] or 0)
     unlocks_later = False
     for number, each in reversed(reports):
-        is_undone, count = number >= count, min(number, count)
+        is_undone = number >= count
+        count = min(number, count)
         if each.kind in _LOCK_REQUESTS:
             raise MissingLock(each).as_error()
         if is_undone and unlocks_later and each.kind in (LOCK, UNLOCK):

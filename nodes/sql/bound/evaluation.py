@@ -24,7 +24,8 @@ from nodes.sql.values import functions, inet, intervals, jsonb, types
 from txstore.errors import StoreError
 from txstore.protocol.requests import Value
 
-MAX_RESULT_VALUES, MAX_RESULT_BYTES = 3_000, 64 << 10
+MAX_RESULT_VALUES = 3_000
+MAX_RESULT_BYTES = 64 << 10
 MAX_NORMALIZED_BYTES = 32 << 10  # of one array
 PROGRESS_STEPS = 500
 
@@ -60,7 +61,9 @@ def _connection() -> apsw.Connection:
 
 
 def query(sql: ShardSql, values: list[Value]) -> list[Row]:
-    connection, found, size = _connection(), [], 0
+    connection = _connection()
+    found = []
+    size = 0
     cursor = connection.cursor()
     connection.set_progress_handler(LOOP_BUDGET.is_exhausted, PROGRESS_STEPS)
     try:
@@ -157,7 +160,8 @@ def _create(name: str, width: int) -> None:
 
 def select(plan: GatherPlan, bound_plan: BoundSelect, values: list[Value], found: dict[int, list[Row]]) -> list[Row]:
     """Returns the result over the rows that were `found`, by the positions of their tables in the plan."""
-    connection, tables = _connection(), [each.table for each in plan.tables]
+    connection = _connection()
+    tables = [each.table for each in plan.tables]
     for at, table in enumerate(tables):
         _create(scratch_table(at, table), _width(table))
     connection.execute("BEGIN")

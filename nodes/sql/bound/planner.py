@@ -34,7 +34,10 @@ from nodes.sql.values import types
 MAX_TABLES = 12
 MAX_CHARACTERS = 10_000  # SQLite cannot be interrupted while it prepares a text
 
-_SUBQUERY, _JOIN, _FUNCTION = "1", "2", "3"  # PostgreSQL's RTEKind
+# PostgreSQL's RTEKind
+_SUBQUERY = "1"
+_JOIN = "2"
+_FUNCTION = "3"
 _JOIN_TYPES = {"0": "JOIN", "1": "LEFT JOIN"}
 _ROW_CHANGING_CLAUSES = ("groupClause", "havingQual", "distinctClause", "sortClause", "limitCount", "limitOffset")
 _DO_NOTHING = "1"  # PostgreSQL's OnConflictAction
@@ -63,7 +66,8 @@ class BoundPlanner:
         self._arrays: list[int] = []  # the same
 
     def _position(self, id: str, entries: list[TableDef]) -> int:
-        entry, ids = self._entry_of(id), [each.id for each in entries]
+        entry = self._entry_of(id)
+        ids = [each.id for each in entries]
         if entry is None or entry.id not in ids:
             raise Untranslatable
         return ids.index(entry.id)
@@ -72,7 +76,8 @@ class BoundPlanner:
 
     def plan_select(self) -> BoundSelect:
         """Takes inner and left joins of tables."""
-        query, plan = self._query, self._plan
+        query = self._query
+        plan = self._plan
         if not pushdown.is_plain(query) or plan.skip_locked_scans or plan.sequences:
             raise Untranslatable
         if any(stored.table.id == CATALOG_TABLE for stored in plan.tables):  # its rows are on no user shard
@@ -80,7 +85,8 @@ class BoundPlanner:
         scope = Scope(self._names, None, len(plan.parameters), source="")
         tables = self._add_tables(scope)
         sources = ", ".join([_from_item(scope, each, tables) for each in query["jointree"]["fromlist"]])
-        condition, select = pushdown.where(scope, query["jointree"]["quals"])[0], pushdown.Select(scope, query)
+        condition = pushdown.where(scope, query["jointree"]["quals"])[0]
+        select = pushdown.Select(scope, query)
         if not select.is_grouped:  # ties come in the order of the keys, in which PostgreSQL would get the rows
             select.order += [(f"r{number}.rowid", "") for number in tables]
         sql = f"{select.select_list()} FROM {sources}{condition}{select.groups()}{select.sorts()}"
@@ -94,7 +100,8 @@ class BoundPlanner:
 
     def _add_tables(self, scope: Scope) -> dict[str, str]:
         """Returns the scratch table of each range table entry, by its number."""
-        found, tables = {}, [each.table for each in self._plan.tables]
+        found = {}
+        tables = [each.table for each in self._plan.tables]
         for number, source in enumerate(self._query["rtable"] or (), 1):
             if source["rtekind"] in (_JOIN, pushdown.GROUP):
                 continue
@@ -115,9 +122,11 @@ class BoundPlanner:
 
     def _write_scope(self, indexed: IndexedColumns) -> tuple[IndexedTable, Scope, set[int]]:
         """Returns the written table, the scope of its expressions, and all its opaque columns."""
-        query, plan = self._query, self._plan
+        query = self._query
+        plan = self._plan
         stored = plan.tables[plan.written[0]]
-        table, scope = stored.table, Scope(self._names, stored.table, len(plan.parameters))
+        table = stored.table
+        scope = Scope(self._names, stored.table, len(plan.parameters))
         if not pushdown.is_plain({**query, "onConflict": None}) or any(each.job_id for each in stored.indexes):
             raise Untranslatable
         scope.takes_any_parameter = True
@@ -128,8 +137,10 @@ class BoundPlanner:
     def plan_insert(self, table: TableDef, indexed: IndexedColumns) -> BoundInsert:
         """Takes VALUES or `SELECT * FROM unnest(…)` of parameters, also with an ON CONFLICT DO NOTHING that has no
         target. `table` includes its checks."""
-        query, (stored, scope, opaque) = self._query, self._write_scope(indexed)
-        conflict, others = query["onConflict"], query["rtable"][1:]
+        query = self._query
+        (stored, scope, opaque) = self._write_scope(indexed)
+        conflict = query["onConflict"]
+        others = query["rtable"][1:]
         if conflict and (
             conflict["action"] != _DO_NOTHING or conflict["arbiterElems"] or conflict["constraint"] != "0"
         ):
@@ -206,10 +217,13 @@ class BoundPlanner:
 
     def plan_update(self, indexed: IndexedColumns) -> BoundUpdate:
         """Takes an UPDATE of one row by its key, which returns nothing."""
-        query, plan, (stored, scope, opaque) = self._query, self._plan, self._write_scope(indexed)
+        query = self._query
+        plan = self._plan
+        (stored, scope, opaque) = self._write_scope(indexed)
         if len(query["rtable"]) > 1 or query["returningList"]:
             raise Untranslatable
-        table, pool = stored.table, pushdown.ConstantPool(scope.parameters)
+        table = stored.table
+        pool = pushdown.ConstantPool(scope.parameters)
         condition, equalities = pushdown.where(scope, query["jointree"]["quals"])
         changes = pushdown.targets_of(scope, query, table)
         opaque |= self._referenced_columns()

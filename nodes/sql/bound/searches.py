@@ -34,7 +34,9 @@ from nodes.sql.schema import WAIT, Fragment, RowLocks, TableDef
 from nodes.sql.time_budget import check_copies
 from txstore.protocol.requests import Value
 
-MAX_ROWS, MAX_VALUES = 500, 10_000  # that a statement reads, and that one fragment returns
+# that a statement reads, and that one fragment returns
+MAX_ROWS = 500
+MAX_VALUES = 10_000
 MAX_TEXTS = 8  # a lookup keeps its SQL for this many numbers of keys
 
 

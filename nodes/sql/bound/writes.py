@@ -183,9 +183,11 @@ class InsertRun(PlanRun):
 
 
 def _drawn_values(gathered: GatherStatement, draws: list[int]) -> list[Value]:
-    states, values = list(gathered.drawn), []
+    states = list(gathered.drawn)
+    values = []
     for at in draws:
-        sequence, before = gathered.plan.sequences[at][0], states[at]
+        sequence = gathered.plan.sequences[at][0]
+        before = states[at]
         states[at], limits = sequences.after(sequence, before, 1), sequences.definition_of(sequence)
         if states[at] == before or not limits.min_value <= before.last_value <= limits.max_value:
             raise NeedsPostgres("the sequence has reached its limit")
@@ -272,7 +274,9 @@ class UpdateRun(PlanRun):
         return [guard]
 
     def _fragment(self, head: ShardSql, tail: ShardSql, writes: bool = False) -> Fragment:
-        table, where, start = self._operators.table, self._update.condition, len(head.current)
+        table = self._operators.table
+        where = self._update.condition
+        start = len(head.current)
         return Fragment(
             self.context.statement,
             head.current + where.current + tail.current,

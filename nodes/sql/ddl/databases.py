@@ -49,8 +49,11 @@ class DatabasePlanner:
     """`entries` has those of all databases. The methods raise the error for the client."""
 
     def __init__(self, request: DdlRequest, command: DatabaseCommand, entries: Catalog) -> None:
-        self._request, self._command, self._entries = request, command, entries
-        self._roles, self._role = Roles(entries.table(ROLES_ENTRY)), request.context.role_id
+        self._request = request
+        self._command = command
+        self._entries = entries
+        self._roles = Roles(entries.table(ROLES_ENTRY))
+        self._role = request.context.role_id
 
     def plan(self) -> DdlPlan:
         command = self._command
@@ -156,7 +159,9 @@ class DatabasePlanner:
             raise NotSupported(f'the database "{name}" beside the {older.kind} "{older.name}": choose another name')
 
     def _create(self) -> DdlPlan:
-        name, options, entries = self._command.name, self._command.options, self._entries
+        name = self._command.name
+        options = self._command.options
+        entries = self._entries
         if (template := self._find(options.get("template", "template1"))) is None:
             raise BadRequest(f'template database "{options["template"]}" does not exist', sqlstate="3D000")
         self._require_createdb("create")
@@ -182,7 +187,8 @@ class DatabasePlanner:
         return self._fill(marker, sources)
 
     def _fill(self, marker: TableDef, sources: list[TableDef]) -> DdlPlan:
-        entries, namespace = self._entries, database_def(marker).namespace
+        entries = self._entries
+        namespace = database_def(marker).namespace
         names = {each.name: namespace + local_name(each.name) for each in sources}
         if missing := [each for each in sources if entries.table(names[each.name]) is None][:BATCH_ENTRIES]:
             clones = [_clone(each, names) for each in missing]
@@ -241,7 +247,8 @@ def _boolean(options: dict[str, str], option: str, default: bool) -> bool:
 
 def _locale(template: TableDef, options: dict[str, str]) -> Locale:
     """A locale without a provider means the C library's, as it does in most installations of PostgreSQL."""
-    old, common = database_def(template).locale, options.get("locale", "")
+    old = database_def(template).locale
+    common = options.get("locale", "")
     names_libc = old.locale_provider == "builtin" and options.keys() & {"locale", "lc_collate", "lc_ctype"}
     provider = options.get("locale_provider", "libc" if names_libc else old.locale_provider).lower()
     if provider not in ("builtin", "icu", "libc"):

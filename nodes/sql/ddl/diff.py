@@ -65,7 +65,9 @@ class SchemaDiff:
         empty_tables: list[int],
     ) -> None:
         self.statements, self.before, self.after, self._shard_by, self._is_restore = dry_run
-        self.names, self._seq_states, self._empty_tables = names, seq_states, empty_tables
+        self.names = names
+        self._seq_states = seq_states
+        self._empty_tables = empty_tables
         self.old = {id: entry for id, each in self.before.items() if (entry := entries.table(each.name))}
         self._described = {each.name for each in self.before.values()}
         self._altered = {each.name for id, each in self.after.items() if each != self.before.get(id)}
@@ -162,7 +164,8 @@ class SchemaDiff:
 
     def changed(self) -> dict[str, schema.TableDef]:
         """Returns the entries that differ, and the tables whose plans rely on an index or a foreign key that does."""
-        before, after = self.before, self.after
+        before = self.before
+        after = self.after
         ids = {id for id in before.keys() | after.keys() if before.get(id) != after.get(id)}
         parts = [each for objects in (before, after) for id, each in objects.items() if id in ids]
         ids |= {str(table) for part in parts for table in part.tables}
@@ -180,7 +183,8 @@ class SchemaDiff:
 
     def _require_foreign_keys(self, id: str) -> None:
         """A foreign key relies on the names and the storage of its tables, on its columns, and on a unique index."""
-        table, new = self.old[id], self.new.get(id)
+        table = self.old[id]
+        new = self.new.get(id)
         if not (omitted := [each for each in self._entries.foreign_keys(table) if each.name not in self._described]):
             return
         if new is None or (new.id, new.name) != (table.id, table.name):
@@ -219,7 +223,8 @@ class SchemaDiff:
 
     def _origin(self, id: str, copy: MappedTable) -> schema.TableOrigin:
         """Assumes that values of the same form stay as they are. The pass finds out whether they do."""
-        old, columns = self.old[id], [-1] * len(copy.table.columns)
+        old = self.old[id]
+        columns = [-1] * len(copy.table.columns)
         for number, position in zip(self.columns(id)[0], old.visible, strict=True):
             if (at := copy.positions.get(number)) is not None:
                 if types.family(old.columns[position].type) != types.family(copy.table.columns[at].type):
@@ -229,7 +234,8 @@ class SchemaDiff:
 
     def _moves_rows(self, id: str, previous: MappedTable, key: list[int]) -> bool:
         """Returns whether the stored rows no longer fit, or the table is emptied."""
-        (old, new), table = self.columns(id), previous.table
+        (old, new) = self.columns(id)
+        table = previous.table
         old_key = [] if table.has_hidden_key else list(table.primary_key)
         if (
             self.before[id].filenode != self.after[id].filenode
@@ -264,7 +270,8 @@ class SchemaDiff:
         return old != new
 
     def _declared_shard_key(self, id: str, mapped: MappedTable) -> tuple[int, ...]:
-        table, declared = mapped.table, self._shard_by.get(id, ())
+        table = mapped.table
+        declared = self._shard_by.get(id, ())
         positions = {table.columns[at].name: at for at in table.visible}
         for name in declared:
             if name not in positions:
@@ -281,7 +288,8 @@ class SchemaDiff:
     # -- other entries
 
     def _entry(self, id: str, obj: PgObject) -> schema.TableDef:
-        old, keeps_id = self.old.get(self.old_id(id) or ""), True
+        old = self.old.get(self.old_id(id) or "")
+        keeps_id = True
         if obj.kind == schema.TABLE:
             return self._mapped[id].table
         if obj.kind == schema.INDEX:

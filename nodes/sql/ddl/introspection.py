@@ -228,9 +228,11 @@ def _column(
 ) -> schema.ColumnDef:
     type = names.type(str(column.type))
     if old is not None:
-        physical, before = old.physical, old.missing_value
+        physical = old.physical
+        before = old.missing_value
     else:
-        physical, taken = column.name, {*_RESERVED, *(each.physical.lower() for each in others)}
+        physical = column.name
+        taken = {*_RESERVED, *(each.physical.lower() for each in others)}
         while physical.lower() in taken:  # the engine ignores case
             physical += "_"
         before = None if column.before is None else types.parser(type)(column.before)
@@ -254,7 +256,8 @@ def _column(
 
 def _check(mapped: MappedTable, printed: str, names: OidResolver) -> str:
     """The engine knows no session, so it gets no CHECK whose meaning depends on the time zone or the DateStyle."""
-    default_scope, other_scope = mapped.scope(names), mapped.scope(names)
+    default_scope = mapped.scope(names)
+    other_scope = mapped.scope(names)
     other_scope.times = TimeSettings("Asia/Tokyo", "German, DMY")
     item = _translated(default_scope, printed)
     return item.sql if item is not None and item == _translated(other_scope, printed) else ""

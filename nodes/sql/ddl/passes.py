@@ -66,7 +66,10 @@ class PassPlanner:
 
     def __init__(self, diff: SchemaDiff, entries: Catalog, staged: dict[str, TableDef], shards: ShardMap) -> None:
         self._words = [words_of(sql) for sql in diff.statements]
-        self._diff, self._entries, self._staged, self._shards = diff, entries, staged, shards
+        self._diff = diff
+        self._entries = entries
+        self._staged = staged
+        self._shards = shards
         self._valid_keys = [id for id in diff.of_kind(FOREIGN_KEY) if diff.after[id].is_validated]
         self._new_keys = [id for id in self._valid_keys if not diff.old_id(id)]
 
@@ -77,8 +80,10 @@ class PassPlanner:
         return sorted((each for id in tables for each in self._passes_for(id)), key=lambda each: not each.is_online)
 
     def _passes_for(self, id: str) -> list[TablePass]:
-        diff, copies = self._diff, id in self._diff.copied
-        source, target = without_ddl(diff.old[id]), self._staged.get(id) or without_ddl(diff.new[id])
+        diff = self._diff
+        copies = id in self._diff.copied
+        source = without_ddl(diff.old[id])
+        target = self._staged.get(id) or without_ddl(diff.new[id])
         staged = [self._staged[each] for each in diff.of_kind(INDEX, id) if each in self._staged]
         indexes = [each for each in staged if each.is_stored_index]
         valid_keys = [each for each in self._valid_keys if diff.owner(each) == id]
@@ -104,14 +109,16 @@ class PassPlanner:
 
     def _converts(self, id: str) -> bool:
         """Returns whether values of existing columns may change."""
-        (old, new), diff = self._diff.columns(id), self._diff
+        (old, new) = self._diff.columns(id)
+        diff = self._diff
         has_using = any(" type " in words and _USING.search(words) for words in self._words)
         is_changed = any(number in new and _is_converted(each, new[number]) for number, each in old.items())
         return id in diff.copied and (has_using or is_changed)
 
     def _keeps_texts(self, id: str) -> bool:
         """Returns whether a change only makes TEXT of columns whose stored texts may be damaged, to repair them."""
-        (old, new), diff = self._diff.columns(id), self._diff
+        (old, new) = self._diff.columns(id)
+        diff = self._diff
         if old.keys() != new.keys() or len(diff.statements) > 1 or _USING.search(self._words[0]):
             return False
         pairs = [(each, new[number]) for number, each in old.items() if _is_converted(each, new[number])]
@@ -121,7 +128,8 @@ class PassPlanner:
 
     def _is_stricter(self, id: str) -> bool:
         """Returns whether existing rows may violate a new CHECK or NOT NULL."""
-        (old, new), diff = self._diff.columns(id), self._diff
+        (old, new) = self._diff.columns(id)
+        diff = self._diff
         old_checks = {each.id for each in diff.before[id].checks}
         were_filled = {
             number
@@ -138,7 +146,8 @@ class PassPlanner:
     def _names(self, id: str) -> dict[int, str]:
         if id in self._diff.relabelled or (self._converts(id) and not self._keeps_texts(id)):
             raise NotSupported(f"changing a type {_TOGETHER}")
-        (old, new), diff = self._diff.columns(id), self._diff
+        (old, new) = self._diff.columns(id)
+        diff = self._diff
         if id not in diff.copied:  # the entry knows the value of each new column in the existing rows
             table = diff.new[id]
             return {at: table.columns[at].name for at in table.loaded_columns}
@@ -155,7 +164,8 @@ class PassPlanner:
 
     def _refuse_converted_parents(self, id: str) -> None:
         """Nothing checks the children again, so the values that they refer to must stay as they are."""
-        (old, new), diff = self._diff.columns(id), self._diff
+        (old, new) = self._diff.columns(id)
+        diff = self._diff
         computes = any(_USING.search(_PLAIN_CAST.sub("", words)) for words in self._words)
         for key in (diff.after[each] for each in self._valid_keys if each not in diff.before):
             for number in key.parent_numbers if str(key.tables[1]) == id else ():
@@ -169,9 +179,11 @@ class PassPlanner:
     def _check(self, id: str, child: TableDef) -> ConstraintCheck:
         """The parents are looked up in their table as it is before the change."""
         diff = self._diff
-        parent, key = str(diff.after[id].tables[1]), without_ddl(diff.new[id])
+        parent = str(diff.after[id].tables[1])
+        key = without_ddl(diff.new[id])
         assert isinstance(key.detail, ForeignKeyDef), "the entry is a foreign key"
-        old, numbers = diff.old.get(parent), diff.after[id].parent_numbers
+        old = diff.old.get(parent)
+        numbers = diff.after[id].parent_numbers
         positions = {} if old is None else dict(zip(diff.columns(parent)[0], old.visible, strict=True))
         if old is None or not set(numbers) <= positions.keys():
             raise NotSupported("a foreign key from an existing table to a new column: use separate requests")

@@ -351,9 +351,12 @@ def _hidden_name(request: DdlRequest, entry: TableDef) -> str:
 def _staged(request: DdlRequest, diff: SchemaDiff, id: str) -> TableDef:
     """Writers maintain a staged index only if it has its `detail`. Its script makes an index that refuses the same
     values. That one is not unique, because the engine finds the duplicates."""
-    table, entry = diff.owner(id) or id, diff.new[id]
-    name, detail = _hidden_name(request, entry), None if table in diff.copied else entry.detail
-    old, using = diff.old[table], diff.after[id].using
+    table = diff.owner(id) or id
+    entry = diff.new[id]
+    name = _hidden_name(request, entry)
+    detail = None if table in diff.copied else entry.detail
+    old = diff.old[table]
+    using = diff.after[id].using
     script = f"CREATE INDEX ON {old.sql_name} {using}" if detail and using else ""
     depends_on = (old.name, *entry.depends_on[1:]) if script else (old.name,)
     return replace(

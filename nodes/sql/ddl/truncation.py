@@ -11,12 +11,14 @@ from nodes.sql.schema import Fragment, Lock, TableDef
 from nodes.sql.sizes import bytes_sql
 
 # On all shards together. An index counts like a copy of its table.
-MAX_DELETED_ROWS, MAX_DELETED_BYTES = 5_000, 2 << 20
+MAX_DELETED_ROWS = 5_000
+MAX_DELETED_BYTES = 2 << 20
 
 
 def measurement(stored: IndexedTable) -> Fragment:
     """Returns a fragment that locks a table, and counts its rows and their bytes up to the limit."""
-    table, copies = stored.table, 1 + len(stored.indexes)
+    table = stored.table
+    copies = 1 + len(stored.indexes)
     rows = f"SELECT {bytes_sql(table.columns)} AS size FROM {table.physical} LIMIT {MAX_DELETED_ROWS + 1}"
     return _fragment(table, f"SELECT count(*) * {copies}, sum(size) * {copies} FROM ({rows}) HAVING count(*)", False)
 

@@ -20,8 +20,11 @@ from nodes.sql.schema import IMMEDIATE, ForeignKeyDef, Fragment, Lock, TableDef
 from nodes.sql.shard_map import ShardMap
 from nodes.sql.time_budget import length_of
 
-FRAGMENT_ROWS, FRAGMENT_BYTES = 250, 128 << 10
-STEP_ROWS, STEP_BYTES = 1_000, 1 << 20  # on one shard, whose event loop locks and tries each row
+FRAGMENT_ROWS = 250
+FRAGMENT_BYTES = 128 << 10
+# on one shard, whose event loop locks and tries each row
+STEP_ROWS = 1_000
+STEP_BYTES = 1 << 20
 
 
 @dataclass
@@ -147,10 +150,8 @@ def dependent_reads(context: ReadContext, plan: GatherPlan, changes: Deltas) -> 
 
 def conflict_reads(context: ReadContext, plan: GatherPlan, stored: IndexedTable, changes: Deltas) -> Iterator[ReadPlan]:
     """The engine refuses a duplicate by itself, unless the statement resolves conflicts or the keys are hashes."""
-    table, context = (
-        stored.table,
-        ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows, row_mode="NX"),
-    )
+    table = stored.table
+    context = ReadContext(context.statement, context.shards, writes=True, max_rows=context.max_rows, row_mode="NX")
     if plan.resolves_conflicts and not table.has_hidden_key:
         keys = [key_of(table, row) for row in changes[table.id].added]
         yield ReadPlan(context, table, reads.by_keys(context, table, keys), "by key")
@@ -180,7 +181,8 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
     becomes 1.00."""
     if changed is None:
         return []
-    table, columns = changed.table, [at for at, _ in parent.columns]
+    table = changed.table
+    columns = [at for at, _ in parent.columns]
 
     def identity(row: Row) -> str:
         return repr([row[at] for at in (*table.primary_key, *columns)])
@@ -194,7 +196,8 @@ def _replaced_keys(plan: GatherPlan, changed: TableDelta | None, parent: Foreign
 
 def checks(context: ReadContext, plan: GatherPlan, changes: Deltas) -> list[ConstraintCheck]:
     """Returns the checks that the changes need once they are written. Raises ConstraintViolation for MATCH FULL."""
-    found, context = [], ReadContext(context.statement, context.shards)
+    found = []
+    context = ReadContext(context.statement, context.shards)
     for stored in (plan.tables[at] for at in plan.written):
         for index in stored.indexes:
             if indexes.detail_of(index).timing != IMMEDIATE and not index.job_id:
@@ -223,7 +226,8 @@ def new_children(check: ConstraintCheck, children: TableDelta, may_have_orphans:
     for row in children.added if key.is_match_full else ():
         if len({row[at] is None for at in key.columns}) > 1:
             raise check.violation([row[at] for at in key.columns])
-    side, table = sides_of(key, check.child, check.parent)[0], children.table
+    side = sides_of(key, check.child, check.parent)[0]
+    table = children.table
     if not may_have_orphans:
         return check.with_keys(_only_in(side, children.added, children.removed))
     before = {key_of(table, row): side.key_in(row) for row in children.removed}

@@ -24,7 +24,9 @@ from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Value
 
 KEYS_PER_CHECK = 1_000
-MERGED_BYTES, MERGE_WINDOW = 1_000, 200  # these keep `merge_check` short enough for the event loop
+# these keep `merge_check` short enough for the event loop
+MERGED_BYTES = 1_000
+MERGE_WINDOW = 200
 NEW_CHILDREN, REMOVED_PARENTS, NEW_KEY = range(3)  # why a foreign key is checked
 
 _decode_keys = msgspec.msgpack.Decoder(list[tuple[Any, ...]]).decode
@@ -111,7 +113,8 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
     def _check_unique(self, keys: Tuples) -> tuple[ConstraintCheck, ReadPlan] | None:
         index = self.constraint
         if self.is_exclusion:
-            parts, access_path = reads.by_keys(self.context, index, keys), f"by index {index.name}"
+            parts = reads.by_keys(self.context, index, keys)
+            access_path = f"by index {index.name}"
             return self._next(keys, ReadPlan(self.context, self.child.table, parts, access_path, index))
         if self.step == 0:
             return self._next(keys, ReadPlan(self.context, index, reads.by_keys(self.context, index, keys), "by key"))
@@ -123,7 +126,9 @@ class ConstraintCheck(msgspec.Struct, array_like=True, tag="check"):
 
     def violation(self, values: Sequence[Value]) -> ConstraintViolation:
         """Returns PostgreSQL's error for a child with these values, which has no parent."""
-        key, child, parent = self.constraint.detail, self.child.table, self.parent.table
+        key = self.constraint.detail
+        child = self.child.table
+        parent = self.parent.table
         assert isinstance(key, ForeignKeyDef), "only a foreign key has children"
         table, columns = (parent, key.parent_columns) if self.reason == REMOVED_PARENTS else (child, key.columns)
         printers = [types.printer(child.columns[at].type) for at in key.columns]

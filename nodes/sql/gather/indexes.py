@@ -19,7 +19,9 @@ from nodes.sql.schema import BYTEA, IMMEDIATE, TEXT, ColumnDef, IndexDef, TableD
 from nodes.sql.values import collations, types
 from txstore.protocol.requests import Value
 
-VALUE, NULL = b"\1", b"\2"  # the first byte of a key
+# the first byte of a key
+VALUE = b"\1"
+NULL = b"\2"
 
 
 def columns_of(index: IndexDef, table: TableDef) -> tuple[ColumnDef, ...]:

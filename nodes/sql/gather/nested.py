@@ -98,7 +98,8 @@ class NestedPlanner(GatherPlanner):
         return (self._table_index(entry), entry) if entry is not None and entry.kind == TABLE else None
 
     def add_scans(self, statement: Node, executions: Executions) -> None:
-        nodes, constants = list(tree.walk([statement["planTree"], statement["subplans"]])), tree.constants(statement)
+        nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
+        constants = tree.constants(statement)
         is_plain = executions is not None and False not in [self._normalize(node) for node in nodes]
         for values, planning in (executions or {}).items():
             if len(self.plan.scans) <= MAX_SCANS:
@@ -144,7 +145,8 @@ class NestedPlanner(GatherPlanner):
         return len(self.known) > count
 
     def _append(self, scans: list[Scan], covered: set[int]) -> None:
-        plan, offset = self.plan, len(self.plan.scans)
+        plan = self.plan
+        offset = len(self.plan.scans)
         for number, members in enumerate(rounds_of(replace(plan, scans=scans), covered)):
             plan.rounds += [[]] if number == len(plan.rounds) else []
             plan.rounds[number] += [offset + at for at in members]
@@ -154,9 +156,12 @@ class NestedPlanner(GatherPlanner):
 
     def _normalize(self, node: Node) -> bool:
         """Gives a node the form that scans.py knows. Returns False if that loses an order or a condition."""
-        kind, conditions = str(node[""]), [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
+        kind = str(node[""])
+        conditions = [*(node.get("qual") or ()), *(node.get("indexqualorig") or ())]
         if kind == "PARAM" and node["paramkind"] == "0":
-            node[""], node["paramkind"] = "VARIABLE", ""  # it is no parameter of the client
+            # it is no parameter of the client
+            node[""] = "VARIABLE"
+            node["paramkind"] = ""
         if kind not in ("SEQSCAN", "INDEXSCAN"):
             return kind != "INDEXONLYSCAN"
         if kind == "INDEXSCAN":
@@ -191,7 +196,8 @@ class NestedPlanner(GatherPlanner):
 
     def _limit(self, collector: ScanCollector, top: Node) -> None:
         """A LIMIT needs only the first rows, if the shards apply the whole condition before they count."""
-        (scan,), node = collector.scans, top["lefttree"] if top[""] == "LIMIT" else None
+        (scan,) = collector.scans
+        node = top["lefttree"] if top[""] == "LIMIT" else None
         while node and node[""] in ("SORT", "LOCKROWS"):
             node = node["lefttree"]
         if not node or node[""] != "SEQSCAN" or scan.wait == SKIP_LOCKED or not (top_n := collector.top_n(top)):
@@ -209,13 +215,15 @@ class NestedPlanner(GatherPlanner):
     def _skip_locked(self, collector: ScanCollector, nodes: list[Node]) -> None:
         """A statement that also reads other rows of the table has to wait for them anyway, and so skips none."""
         for at, scan in [(at, each) for at, each in enumerate(collector.scans) if each.wait == SKIP_LOCKED]:
-            stored, covered = self.plan.tables[scan.table], set(collector.covered)
+            stored = self.plan.tables[scan.table]
+            covered = set(collector.covered)
             try:
                 if stored.table.has_hidden_key:
                     raise NotSupported("equal rows cannot be told apart")
                 collector.cover(at, unique_keys(stored))
             except NotSupported:
-                collector.covered, scan.wait = covered, WAIT
+                collector.covered = covered
+                scan.wait = WAIT
                 for other in [each for each in collector.scans if each.table == scan.table]:
                     other.writes = other.writes or scan.writes  # an upgrade would deadlock with the next worker
         if not self.peeks_all and (top_n := collector.top_n_skip_locked(nodes)):
@@ -226,7 +234,8 @@ def _take_first(scan: Scan, top_n: TopN) -> None:
     if top_n.is_full_order and not top_n.limit.values:
         wanted, offset = (each or 0 for each in ComputeValues(top_n.limit, []).run())
         if 0 < wanted <= wanted + offset <= MAX_FIRST_ROWS:
-            scan.first_by, scan.first_count = top_n.order, wanted + offset
+            scan.first_by = top_n.order
+            scan.first_count = wanted + offset
 
 
 def _is_lookup(scan: Scan) -> bool:

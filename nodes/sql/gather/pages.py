@@ -99,7 +99,8 @@ class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
         return sum(map(len, self.pieces))
 
     def run(self, evaluator: object = None) -> tuple[bytes, list[Value]]:
-        table, order = self.table, self.order
+        table = self.table
+        order = self.order
         found = [
             (_sort_keys(table, order, self._values(row)), piece, row)
             for piece, packed in enumerate(self.pieces)
@@ -109,7 +110,8 @@ class NextRows(msgspec.Struct, array_like=True, tag="next rows"):
         for at in reversed(range(len(order))):
             found.sort(key=lambda each, at=at: each[0][at], reverse=order[at].is_descending)  # type: ignore[misc]
         first = [piece for _, piece, _ in found].index(-1) + 1 if self.last else 0  # an index finds earlier rows too
-        page, taken = [], Counter[int]()
+        page = []
+        taken = Counter[int]()
         for _, piece, row in found[first:]:
             page.append(row)
             taken[piece] += 1

@@ -19,7 +19,11 @@ from nodes.sql.values import types
 from txstore.errors import BadRequest, NotSupported
 from txstore.protocol.roles import ADMIN, NO_GRANTS
 
-UPDATE, INSERT, DELETE, MERGE = "2", "3", "4", "5"  # PostgreSQL's CmdType
+# PostgreSQL's CmdType
+UPDATE = "2"
+INSERT = "3"
+DELETE = "4"
+MERGE = "5"
 _FIRST_ATTRIBUTE = -7  # PostgreSQL's sets of columns begin at this number
 SEQUENCE_STATES = ("pg_get_sequence_data", "pg_sequence_last_value")  # these may look at any sequence
 _VOLATILE = ("random", "random_normal", "gen_random_uuid", "uuidv4", "uuidv7", "nextval", "clock_timestamp",
@@ -43,7 +47,8 @@ class GatherPlanner:
 
     def read(self, statement: Node, loaded: list[TableDef], in_pages: bool) -> None:
         """`statement` is PostgreSQL's plan, and `loaded` are the entries that its text may refer to."""
-        plan, nodes = self.plan, list(tree.walk([statement["planTree"], statement["subplans"]]))
+        plan = self.plan
+        nodes = list(tree.walk([statement["planTree"], statement["subplans"]]))
         scans = ScanCollector(statement, self._names, len(plan.parameters), self._scanned, plan.scans)
         scans.collect()
         writes = [node for node in nodes if node[""] == "MODIFYTABLE"]
@@ -109,7 +114,8 @@ class GatherPlanner:
         return table
 
     def write_to(self, targets: list[TableDef]) -> None:
-        entries, plan = self._entries, self.plan
+        entries = self._entries
+        plan = self.plan
         tables = [each for each in closure(targets, entries.cascades) if each.kind == TABLE]
         plan.written = [self._table_index(table) for table in tables]
         plan.references = []
@@ -120,7 +126,8 @@ class GatherPlanner:
             self._hide_unreadable_keys()
 
     def _hide_unreadable_keys(self) -> None:
-        entries, role = self._entries, self.plan.context.role_id
+        entries = self._entries
+        role = self.plan.context.role_id
         roles = Roles(entries.table(ROLES_ENTRY))
         for each in self.plan.references:
             child, parent = [entries.by_name[self.plan.tables[at].table.name] for at in (each.child, each.parent)]
@@ -171,7 +178,8 @@ class GatherPlanner:
 
     def _sequences_of_actions(self) -> list[TableDef]:
         """Returns the sequences from which a foreign key's SET DEFAULT may take values."""
-        entries, plan = self._entries, self.plan
+        entries = self._entries
+        plan = self.plan
         keys = [entries.by_name[each.key.name] for each in plan.references if each.parent in plan.written]
         children = [entries.by_name[key.depends_on[0]] for key in keys if "SET DEFAULT" in key.script]
         related = [each for child in children for each in (*entries.dependencies(child), *entries.parts(child))]
@@ -262,7 +270,9 @@ def unique_keys(stored: IndexedTable) -> list[set[int]]:
 
 def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
     """Begins with the scans that find few rows, and continues with those that their rows restrict."""
-    pending, done, rounds = [at for at in range(len(plan.scans)) if at not in covered], set[int](), []
+    pending = [at for at in range(len(plan.scans)) if at not in covered]
+    done = set[int]()
+    rounds = []
     ranks = {at: _rank(plan, at) for at in pending}
     while pending:
         linked = [at for at in pending if any(each.source and each.source[0] in done for each in plan.scans[at].equal)]
@@ -284,7 +294,8 @@ def rounds_of(plan: GatherPlan, covered: set[int]) -> list[list[int]]:
 def _rank(plan: GatherPlan, at: int) -> int:
     """Returns 0 for a scan of one row, 1 for one by another key, and more for the others."""
     scan = plan.scans[at]
-    stored, fixed = plan.tables[scan.table], _fixed_exprs(scan)
+    stored = plan.tables[scan.table]
+    fixed = _fixed_exprs(scan)
     table = stored.table
     keys = [([table.columns[each].sql for each in table.primary_key], True)]
     keys += [([key.compared for key in each.keys], each.is_unique) for each in map(indexes.detail_of, stored.indexes)]
@@ -312,7 +323,8 @@ def uses_index(plan: GatherPlan) -> bool:
         return all(_has_ordered_key(plan.tables[each.table], each.first_by or []) for each in plan.scans)
     if len(plan.scans) != 1:
         return False
-    (scan,), top_n = plan.scans, plan.top_n
+    (scan,) = plan.scans
+    top_n = plan.top_n
     row_filter = reads.RowFilter([([compared], [(None,)]) for compared in _fixed_exprs(scan)], scan.conjuncts)
     row_filter.ranges = [(each.compared, each.operator, None) for each in scan.ranges]
     row_filter.order, row_filter.limit = (top_n.order, 1) if top_n is not None else ((), 0)

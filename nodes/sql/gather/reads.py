@@ -117,7 +117,8 @@ class RowFilter:
         return [()]
 
     def _choices(self, compared: Sequence[str]) -> list[tuple[list[str], Tuples]]:
-        pending, found = set(compared), []
+        pending = set(compared)
+        found = []
         for exprs, tuples in sorted(self.equal, key=lambda equal: len(equal[1])):
             if positions := [at for at, name in enumerate(exprs) if name in pending]:
                 distinct = list(dict.fromkeys(tuple([t[at] for at in positions]) for t in tuples))
@@ -134,13 +135,15 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
     keys = row_filter.keys([table.columns[at].sql for at in table.primary_key])
     if row_filter.after is not None and len(keys) * len(keys[0]) > MAX_VALUES:
         keys = [()]  # a page is one fragment on each shard
-    parts, access_path = read(context, table, keys, row_filter), "by key" if keys[0] else "scan"
+    parts = read(context, table, keys, row_filter)
+    access_path = "by key" if keys[0] else "scan"
     order = list(row_filter.order) if row_filter.last is None else []  # a page keeps more than the first `limit` rows
     direct = ReadPlan(context, table, parts, access_path, None, None, row_filter.limit, order, row_filter.is_full_order)
     if context.wait == SKIP_LOCKED or (index := best_index(stored, row_filter)) is None:
         return direct
     entries, index_filter = index_search(index, table, row_filter)
-    parts, access_path = read(context, index, entries, index_filter), f"by index {index.local_name}"
+    parts = read(context, index, entries, index_filter)
+    access_path = f"by index {index.local_name}"
     sort = list(index_filter.order)
     return ReadPlan(
         context,
@@ -158,15 +161,18 @@ def find(context: ReadContext, stored: IndexedTable, row_filter: RowFilter) -> R
 
 def best_index(stored: IndexedTable, row_filter: RowFilter) -> TableDef | None:
     """Returns the index that narrows the search most, or None if the primary key is at least as good."""
-    table, found = stored.table, None
+    table = stored.table
+    found = None
     depth = len(row_filter.keys([table.columns[at].sql for at in table.primary_key])[0])
     best = (False, depth, depth > 0 or _follows_key(table, row_filter))
     for index in stored.indexes if depth < len(table.primary_key) else ():
-        (entries, index_filter), detail = index_search(index, table, row_filter), indexes.detail_of(index)
+        (entries, index_filter) = index_search(index, table, row_filter)
+        detail = indexes.detail_of(index)
         is_single = len(entries[0]) == len(detail.keys) and detail.is_unique
         rank = (is_single, len(entries[0]), bool(index_filter.order or index_filter.conjuncts))
         if rank > best and not index.job_id and _is_covering(index, row_filter.conjuncts):
-            best, found = rank, index
+            best = rank
+            found = index
     return found
 
 
@@ -189,7 +195,9 @@ def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tup
     entries = [
         tuple([indexes.encode(key.type, value) for key, value in zip(keys, each, strict=False)]) for each in found
     ]
-    depth, conjuncts, params = len(found[0]), [], []
+    depth = len(found[0])
+    conjuncts = []
+    params = []
     for compared, operator, value in row_filter.ranges:
         if depth < len(keys) and compared == keys[depth].compared:
             params.append(indexes.encode(keys[depth].type, value))
@@ -210,7 +218,8 @@ def index_search(index: TableDef, table: TableDef, row_filter: RowFilter) -> tup
 def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> FragmentsByShard:
     """Returns fragments for the wanted rows whose keys begin with one of `keys`, which all have the same length."""
     depth = len(keys[0])
-    locator, search = KeyLocator(table, table.primary_key[:depth], depth), _Search(context, table, keys, row_filter)
+    locator = KeyLocator(table, table.primary_key[:depth], depth)
+    search = _Search(context, table, keys, row_filter)
     by_shard: dict[int, Tuples] = {}
     if table.id == CATALOG_TABLE:
         by_shard[0] = keys
@@ -221,7 +230,9 @@ def read(context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFil
         by_shard = dict.fromkeys(context.shards.live, keys)
     parts: FragmentsByShard = {}
     for shard, shard_keys in by_shard.items():
-        name, locks, step = f"s{shard}", locks_of(context, table, locator, shard_keys), MAX_VALUES // max(depth, 1)
+        name = f"s{shard}"
+        locks = locks_of(context, table, locator, shard_keys)
+        step = MAX_VALUES // max(depth, 1)
         if row_filter.after is None or name in row_filter.after:
             after = row_filter.after[name] if row_filter.after else []
             chunks = [shard_keys[at : at + step] for at in range(0, len(shard_keys), step)]
@@ -249,7 +260,8 @@ class _Search:
     so the rest of their text is built once."""
 
     def __init__(self, context: ReadContext, table: TableDef, keys: Tuples, row_filter: RowFilter) -> None:
-        self._statement, self._table = context.statement, table
+        self._statement = context.statement
+        self._table = table
         self._names = names = [table.columns[at].sql for at in table.primary_key]
         self._keyed = names[: len(keys[0])]
         key_values = min(len(keys) * len(self._keyed), MAX_VALUES)
@@ -300,7 +312,9 @@ class _Search:
 
     def _text(self, key_count: int, is_resumed: bool) -> tuple[str, str, tuple[int, int]]:
         """Returns a fragment's `sql`, `snapshot_sql` and `condition`."""
-        conjuncts, count, tail = list(self._conjuncts), len(self._params), self._tail
+        conjuncts = list(self._conjuncts)
+        count = len(self._params)
+        tail = self._tail
         if self._keyed:
             conjuncts.append(one_of(self._keyed, key_count, count))
             count += key_count * len(self._keyed)
@@ -346,7 +360,8 @@ def _used_values(sql: str, params: Sequence[Value]) -> list[Value]:
     """Leaves out the values that `sql` does not name, such as a long one that the statement writes."""
     if "?" not in sql:
         return []
-    named, numbered = set(_PARAMETER.findall(sql)), enumerate(params[: last_parameter(sql)], 1)
+    named = set(_PARAMETER.findall(sql))
+    numbered = enumerate(params[: last_parameter(sql)], 1)
     return [value if str(number) in named else None for number, value in numbered]
 
 

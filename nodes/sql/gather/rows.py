@@ -21,7 +21,8 @@ Row = list[Value]
 PackedRows = list[bytes]
 """Each item holds some rows of the same table. A row may be in several items."""
 
-_NARROW_ROW_BYTES, _MAX_COUNTED_BYTES = 16, 64 << 10
+_NARROW_ROW_BYTES = 16
+_MAX_COUNTED_BYTES = 64 << 10
 _decode = msgspec.json.Decoder(list[list[Any]]).decode
 
 

@@ -28,7 +28,9 @@ from nodes.sql.tree import Node
 from nodes.sql.values import collations, types
 from txstore.errors import NotSupported
 
-OUTER, INNER = "-2", "-1"  # a plan's variables refer to its two inputs by these numbers
+# a plan's variables refer to its two inputs by these numbers
+OUTER = "-2"
+INNER = "-1"
 SIDES = {OUTER: "lefttree", INNER: "righttree"}
 JOINS = ("NESTLOOP", "HASHJOIN", "MERGEJOIN")
 # These tables are keyed by PostgreSQL's JoinType: inner, left, full, right, semi, anti, right semi and right anti.
@@ -42,7 +44,9 @@ _COMMUTED = {"<": ">", "<=": ">=", ">": "<", ">=": "<="}
 # The name of a user's function begins with a dot.
 _MAY_HAVE_EFFECTS = re.compile(r"\.|(nextval|setval|set_config|pg_notify)$|pg_(try_)?advisory_")
 _EXISTS = "0"
-_TEXT, _TEXT_EQUALS = "25", "98"  # the ids of that type and of its operator
+# the ids of that type and of its operator
+_TEXT = "25"
+_TEXT_EQUALS = "98"
 _VALUE_SUBLINKS = ("3", "4", "6")  # these subqueries give a row, a scalar or an array (PostgreSQL's SubLinkType)
 
 
@@ -246,7 +250,8 @@ class ScanCollector:
         for part in [each for each in expressions.conjuncts(clauses) if each[""] == "OPEXPR"]:
             folding = self._equality_folding(part)
             for one, other in (part["args"], part["args"][::-1]) if folding or self._is_equality(part) else ():
-                side, target = _strip_relabel(one).get("varno"), self._origin(node, one)
+                side = _strip_relabel(one).get("varno")
+                target = self._origin(node, one)
                 is_discarded = side in _DISCARDED[int(node["jointype"])] and side != _strip_relabel(other).get("varno")
                 if not is_discarded or target is None or not target.may_restrict:
                     continue
@@ -287,7 +292,8 @@ class ScanCollector:
     def _add_folded(self, node: Node, scope: expressions.Scope, part: Node, params: dict[str, ColumnSource]) -> None:
         if not (folding := self._equality_folding(part)):
             return
-        is_list, (one, other) = part[""] != "OPEXPR", map(_as_text, part["args"])
+        is_list = part[""] != "OPEXPR"
+        (one, other) = map(_as_text, part["args"])
         one, other = (one, other) if is_list or one[""] == "VAR" else (other, one)
         if (target := self._origin(node, one)) is None:
             return
@@ -397,7 +403,8 @@ class ScanCollector:
         scans, order, is_full_order = self._ordered_scans(self.statement["planTree"], self.statement["planTree"])
         if not scans:
             return None
-        scan, named = min(scans, key=self._rt_indexes.__getitem__), [each.column for each in order]
+        scan = min(scans, key=self._rt_indexes.__getitem__)
+        named = [each.column for each in order]
         rest = [SortKey(at, False, False) for at in self._tables[scan].primary_key if at not in named]
         return PagedScan(scan, order + rest) if is_full_order or not rest else None
 
@@ -423,7 +430,8 @@ class ScanCollector:
 
     def _order(self, sort: Node) -> tuple[int, list[SortKey]]:
         """Returns the leading sort keys that are columns of one scan."""
-        scan, order = -1, []
+        scan = -1
+        order = []
         fields = (sort[name] for name in ("sortColIdx", "sortOperators", "collations", "nullsFirst"))
         for position, operator, collation, nulls_first in zip(*fields, strict=True):
             origin = self._origin(sort, sort["targetlist"][int(position) - 1]["expr"])
@@ -431,7 +439,8 @@ class ScanCollector:
                 origin = self._as_column_of(scan, origin)
             if origin is None or scan not in (-1, origin.scan) or not self.names.collation(collation).is_bytewise:
                 break
-            sign, column = self.names.operator(operator), self._tables[origin.scan].columns[origin.column]
+            sign = self.names.operator(operator)
+            column = self._tables[origin.scan].columns[origin.column]
             if sign not in ("<", ">") or column.type not in types.NATIVE.values():
                 break
             scan = origin.scan

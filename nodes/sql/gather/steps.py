@@ -53,7 +53,8 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         return VALUE_BYTES * sum(map(len, lists)) + rows.cost(packed) + sum(map(len, self.scan.conjuncts))
 
     def run(self, _: object = None) -> ReadPlan:
-        scan, equal = self.scan, []
+        scan = self.scan
+        equal = []
         for each in scan.equal:
             if (values := self._values(each)) is not None:
                 found = comparable_values(each, values)
@@ -62,7 +63,8 @@ class PlanRead(msgspec.Struct, array_like=True, tag="locate"):
         row_filter = RowFilter(
             equal, scan.conjuncts, self.values, ranges, self.order, self.limit, self.is_full_order, self.after
         )
-        row_filter.last, row_filter.projection = self.last, self.projection
+        row_filter.last = self.last
+        row_filter.projection = self.projection
         if not self.shards:
             return reads.find(self.context, self.stored, row_filter)
         read_plan = reads.find(self.context, IndexedTable(self.stored.table), row_filter)

@@ -26,7 +26,9 @@ from nodes.sql.values.functions import evaluate
 from txstore.errors import StoreError
 from txstore.protocol.requests import TimeSettings, Value
 
-MAX_DEPTH, MAX_SQL_LENGTH = 100, 100_000  # the engine limits the depth, and repeated operands could double the text
+# the engine limits the depth, and repeated operands could double the text
+MAX_DEPTH = 100
+MAX_SQL_LENGTH = 100_000
 NOT_CONSTANT: Any = object()  # means "not a constant", because None is the constant NULL
 CLOCK_POSITIONS = {"statement_timestamp": 0, "now": 1, "current_timestamp": 1}  # after the parameters
 LISTED_TYPES = (*types.INTEGERS, *types.TEXTS, UUID)  # an IN list of these may be one parameter
@@ -200,7 +202,8 @@ class Scope:
         left, right = node["args"]
         if is_list and (listed := self._list_parameter(right)) is not None:
             return self.translate(left), [listed] * MAX_ELEMENTS  # the plan must suit the longest list
-        one, others = self.translate(left), self._list(right) if is_list else [self.translate(right)]
+        one = self.translate(left)
+        others = self._list(right) if is_list else [self.translate(right)]
         if not is_list and not one.uses_row:
             one, others = others[0], [one]
         return (one, others) if one.uses_row and not any(other.uses_row for other in others) else None
@@ -230,7 +233,8 @@ class Scope:
         return self.column_at(self.visible[at]) if node["varno"] == self._source else None
 
     def _constant(self, node: Node) -> TypedExpr | None:
-        type, datum = types.NATIVE.get(int(node["consttype"]), ""), node.get("datum")
+        type = types.NATIVE.get(int(node["consttype"]), "")
+        datum = node.get("datum")
         try:
             return (
                 constant(type, None) if datum is None else constant(type, tree.constant(type, datum)) if type else None
@@ -239,7 +243,8 @@ class Scope:
             return None
 
     def _parameter(self, node: Node) -> TypedExpr | None:
-        type, number = types.NATIVE.get(int(node["paramtype"])), int(node["paramid"])
+        type = types.NATIVE.get(int(node["paramtype"]))
+        number = int(node["paramid"])
         is_stored_as_text = (
             int(node["paramtype"]) < _FIRST_DERIVED_TYPE and int(node["paramtype"]) not in types.NATIVE_ARRAYS
         )
@@ -290,7 +295,8 @@ class Scope:
         return self._call(name, node["funcresulttype"], node["args"] or [])
 
     def _with_case(self, name: str, call: Node, argument: Node) -> TypedExpr:
-        item, template = self.translate(argument), operators.case_template(name, self.input_collation(call).casing)
+        item = self.translate(argument)
+        template = operators.case_template(name, self.input_collation(call).casing)
         if template is None or item.type not in types.TEXTS:
             raise Untranslatable
         return derived(TEXT, template.format(item.sql), item, may_fold=_may_fold([item]))
@@ -382,11 +388,13 @@ class Scope:
         if node["arg"]:
             self._subjects.pop()
         whens = "".join(f" WHEN {test.sql} THEN {then.sql}" for test, then in zip(items[::2], items[1::2], strict=True))
-        otherwise, type = self.translate(node["defresult"]), types.NATIVE.get(int(node["casetype"]))
+        otherwise = self.translate(node["defresult"])
+        type = types.NATIVE.get(int(node["casetype"]))
         return derived(type, f"(CASE{whens} ELSE {otherwise.sql} END)", *items, otherwise) if type else None
 
     def _coalesce(self, node: Node) -> TypedExpr | None:
-        items, type = [self.translate(each) for each in node["args"]], types.NATIVE.get(int(node["coalescetype"]))
+        items = [self.translate(each) for each in node["args"]]
+        type = types.NATIVE.get(int(node["coalescetype"]))
         is_usable = len(items) < MAX_DEPTH
         if type and is_usable:
             return derived(type, f"coalesce({', '.join([i.sql for i in items])}, NULL)", *items)

@@ -39,7 +39,8 @@ _TIME = "coalesce(pg_text_to_moment('1970-01-01 ' || substr({1}, nullif(instr({1
 
 _ARITHMETIC = {"+": "add", "-": "subtract", "*": "multiply", "/": "divide"}
 _UNITS = {"second": 1_000_000, "minute": 60_000_000, "hour": 3_600_000_000, "day": DAY}
-_SAME, _AS_TEXT = "{0}", "CAST({0} AS TEXT)"
+_SAME = "{0}"
+_AS_TEXT = "CAST({0} AS TEXT)"
 
 
 def _floor(unit: int) -> str:

@@ -77,7 +77,8 @@ def where(scope: Scope, node: Node | None) -> tuple[str, Equalities]:
     for part in conjuncts(node):
         items.append(scope.translate(part))
         if (equality := scope.equality(part)) and equality[0].column >= 0:
-            column, values = equality[0].column, equality[1]
+            column = equality[0].column
+            values = equality[1]
             if values and all(value.is_source for value in values):
                 equalities[column] = min(values, equalities.get(column, values), key=len)
     safe = [item.sql for item in items if not item.may_fail]
@@ -139,7 +140,8 @@ class Select:
     """Translates the clauses over the table's rows or, if it `is_merged`, over the partial groups of the shards."""
 
     def __init__(self, scope: Scope, query: Node, is_merged: bool = False) -> None:
-        self.scope, self.is_merged = scope, is_merged
+        self.scope = scope
+        self.is_merged = is_merged
         self.partials: list[str] = []  # these become the columns c0, c1, …
         self.distinct: list[str] = []  # the arguments of DISTINCT aggregates become d0, d1, …
         self._aggregates = 0
@@ -165,7 +167,8 @@ class Select:
     def _distinguishing(self) -> list[TypedExpr]:
         """Leaves out the columns of a joined table whose key is in the result. With the same key they have the same
         text, so the engine need not understand their types."""
-        shown, determined = {item.sql for item in self.outputs}, set[str]()
+        shown = {item.sql for item in self.outputs}
+        determined = set[str]()
         for number, key in self.scope.joined_keys.items():
             if shown.issuperset(key):
                 determined.update([column.sql for column in self.scope.joined[number]])
@@ -174,7 +177,8 @@ class Select:
     def _sort(self, clause: Node, node: Node) -> tuple[str, str]:
         if self.scope.names.operator(clause["sortop"]) not in ("<", ">"):
             raise Untranslatable
-        item, table = self.scope.translate(node), self.scope.table
+        item = self.scope.translate(node)
+        table = self.scope.table
         if not item.collation.is_bytewise:
             raise Untranslatable
         direction = " DESC" if clause["reverse_sort"] == "true" else ""
@@ -193,7 +197,8 @@ class Select:
         return None
 
     def _aggregate(self, node: Node) -> TypedExpr:
-        name, type = self.scope.names.function(node["aggfnoid"]), NATIVE.get(int(node["aggtype"]))
+        name = self.scope.names.function(node["aggfnoid"])
+        type = NATIVE.get(int(node["aggtype"]))
         items = [self._rows.translate(each["expr"]) for each in node["args"] or ()] or [TypedExpr("", "*")]
         forms = operators.aggregate(name, items[0].type)
         if forms is None or type is None or node["aggorder"] or node["aggfilter"] or node["agglevelsup"] != "0":
@@ -238,7 +243,8 @@ def _clause(keyword: str, items: list[str]) -> str:
 
 def plan_select(scope: Scope, query: Node) -> SearchPlan:
     """Raises Untranslatable unless the shards can run the query."""
-    table, pool = scope.table, ConstantPool(scope.parameters)
+    table = scope.table
+    pool = ConstantPool(scope.parameters)
     condition, equalities = where(scope, query["jointree"]["quals"])
     bounds = _bounds(scope, query, pool)
     limits = f" LIMIT ?{pool.first + 1} OFFSET ?{pool.first + 2}" if bounds else ""
@@ -249,10 +255,8 @@ def plan_select(scope: Scope, query: Node) -> SearchPlan:
         whole.snapshot = whole.current
         return SearchPlan(None, None, pool.constants, whole, whole, bounds=bounds)
     locking = _locking(query)
-    is_exclusive, skip_locked = (
-        bool(locking and locking.mode != "S"),
-        bool(locking and locking.wait == schema.SKIP_LOCKED),
-    )
+    is_exclusive = bool(locking and locking.mode != "S")
+    skip_locked = bool(locking and locking.wait == schema.SKIP_LOCKED)
     is_on_one_shard = all(len(equalities.get(at, ())) == 1 for at in table.shard_by)
     if skip_locked and bounds and (query["limitOffset"] or not is_on_one_shard):
         raise Untranslatable  # each shard would lock rows that the statement does not return
@@ -298,7 +302,8 @@ def _names(letter: str, count: int) -> tuple[str, ...]:
 
 
 def _table_query(table: schema.TableDef, head: str, tail: str, condition: str) -> ShardSql:
-    start, values = f"{head} FROM {table.physical}", last_parameter(head + tail)
+    start = f"{head} FROM {table.physical}"
+    values = last_parameter(head + tail)
     place = (len(start), len(start) + len(condition)) if condition else (0, 0)
     return ShardSql(start + tail, f"{head} FROM {snapshot_of(table, values + 1)}{tail}", place, values)
 
@@ -320,7 +325,10 @@ def _locking(query: Node) -> schema.RowLocks | None:
 # -- whole statements, and writes
 
 KINDS = {"1": "select", "2": "update", "3": "insert", "4": "delete", "5": "merge"}  # PostgreSQL's CmdType
-RELATION, VALUES, GROUP = "0", "5", "9"  # PostgreSQL's RTEKind
+# PostgreSQL's RTEKind
+RELATION = "0"
+VALUES = "5"
+GROUP = "9"
 EXPRESSIONS_PER_QUERY = 500
 PAGE_BYTES = 8_000  # a page of PostgreSQL has this much room for the values of one row
 
@@ -332,7 +340,8 @@ def plan_pushdown(
     query: Node, table: schema.TableDef | None, entries: Catalog, names: OidResolver, parameters: int
 ) -> SearchPlan | InsertPlan:
     """`table` is the first entry of the query's range table. Raises Untranslatable if the shards cannot run it."""
-    kind, sources = KINDS[query["commandType"]], query["rtable"] or []
+    kind = KINDS[query["commandType"]]
+    sources = query["rtable"] or []
     others = {source["rtekind"] for source in sources[1:]} - {VALUES if kind == "insert" else GROUP}
     if not is_plain(query) or others:
         raise Untranslatable
@@ -372,7 +381,8 @@ def is_checked_by_postgres(table: schema.TableDef, zone: str) -> bool:
 def may_exceed_page(table: schema.TableDef) -> bool:
     """PostgreSQL moves long values out of a row, but what remains of very many columns may not fit on its page."""
     kinds = [table.columns[at].type for at in table.visible]
-    narrow, native = (*types.STORED_AS_INTEGERS, *types.FLOATS, schema.BOOLEAN), types.NATIVE.values()
+    narrow = (*types.STORED_AS_INTEGERS, *types.FLOATS, schema.BOOLEAN)
+    native = types.NATIVE.values()
     return sum([8 if each in narrow else 24 if each in native else 64 for each in kinds]) > PAGE_BYTES
 
 
@@ -426,7 +436,8 @@ def targets_of(scope: Scope, query: Node, table: schema.TableDef) -> dict[int, T
 
 def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardSql) -> InsertPlan:
     """The gateway computes complete rows, because it needs their keys to choose the shards."""
-    pool, computed = ConstantPool(scope.parameters), list[str]()
+    pool = ConstantPool(scope.parameters)
+    computed = list[str]()
     places: dict[tuple[str, str], int] = {}
 
     def place(item: TypedExpr) -> int:
@@ -437,7 +448,8 @@ def _insert(scope: Scope, query: Node, table: schema.TableDef, returning: ShardS
             places[item.type, item.sql] = pool.position(item)
         return places[item.type, item.sql]
 
-    rows, null = [], constant("", None)
+    rows = []
+    null = constant("", None)
     for values in query["rtable"][1]["values_lists"] if len(query["rtable"]) > 1 else [[]]:
         scope.override = lambda node, row=values: (
             scope.translate(row[int(node["varattno"]) - 1]) if node[""] == "VAR" else None

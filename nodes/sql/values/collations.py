@@ -17,9 +17,13 @@ from nodes.sql.schema import literal
 from nodes.sql.time_budget import LOOP_BUDGET, BudgetExceeded
 from nodes.sql.values import cases
 
-DEFAULT, NONE = "100", "0"  # the ids of the database's collation, and of none or an indeterminate one
+# the ids of the database's collation, and of none or an indeterminate one
+DEFAULT = "100"
+NONE = "0"
 CITEXT = "citext"
-ASCII, SIMPLE = "ascii", "simple"  # the case mappings that the engine has
+# the case mappings that the engine has
+ASCII = "ascii"
+SIMPLE = "simple"
 
 
 class Collation(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -50,7 +50,8 @@ def text_to_timestamptz(text: str | None) -> int | None:
 def _from_fields(text: str, found: re.Match[str]) -> int:
     year, month, day, hour, minute, second = (int(found[i] or 0) for i in range(1, 7))
     micros = round(float(f"0.{found[7] or 0}") * 1_000_000)
-    offset_hours, offset_minutes = int(found[9] or 0), int(found[10] or 0)
+    offset_hours = int(found[9] or 0)
+    offset_minutes = int(found[10] or 0)
     if offset_hours > _MAX_OFFSET_HOURS or offset_minutes > 59:
         raise SqlError("22009", f'time zone displacement out of range: "{text}"')
     # PostgreSQL accepts the second 60 and the time 24:00.
@@ -144,7 +145,8 @@ def local_text(micros: int | None, zone: str) -> str | None:
     if micros is None or micros in INFINITY_NAMES:
         return timestamptz_to_text(micros)
     offset = zones.offset_at(micros, zone)
-    local, suffix = micros + offset, zones.offset_text(offset // 1_000_000)
+    local = micros + offset
+    suffix = zones.offset_text(offset // 1_000_000)
     if _FIRST <= local <= _LAST:
         return str(timestamptz_to_text(local)).removesuffix("+00") + suffix
     time = str(timestamptz_to_text(local % DAY))[11:].removesuffix("+00")  # an offset is less than a day

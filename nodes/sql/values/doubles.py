@@ -85,7 +85,8 @@ def formatted(number: float | Decimal, fixed_digits: int) -> str:
         return f"{minus}{figures[0]}{rest}e{'-' if point < 1 else '+'}{abs(point - 1):02d}"
     if point <= 0:
         return f"{minus}0.{'0' * -point}{figures}"
-    whole, rest = figures[:point].ljust(point, "0"), figures[point:]
+    whole = figures[:point].ljust(point, "0")
+    rest = figures[point:]
     return f"{minus}{whole}.{rest}" if rest else minus + whole
 
 
@@ -96,8 +97,10 @@ def shortest_decimal(number: float, bits: int) -> Decimal | None:
     fraction, exponent = math.frexp(abs(number))
     if exponent <= bits and not (fraction == 0.5 and _MIN_REAL_EXPONENT < exponent < -bits):
         return None
-    exact, room = abs(Fraction(number)), Fraction(2) ** (exponent - bits - 1)
-    low, high = exact - (room / 2 if fraction == 0.5 else room), exact + room
+    exact = abs(Fraction(number))
+    room = Fraction(2) ** (exponent - bits - 1)
+    low = exact - (room / 2 if fraction == 0.5 else room)
+    high = exact + room
     return next(each for rounding in _ROUNDINGS if low < (each := rounding.create_decimal(number)).copy_abs() < high)
 
 
@@ -105,7 +108,8 @@ def _arithmetic(operation: Callable[[float, float], float]) -> Callable[[Any, An
     def function(left: Any, right: Any) -> Double | None:
         if left is None or right is None:
             return None
-        one, other = float(left), float(right)
+        one = float(left)
+        other = float(right)
         result = operation(one, other)
         if math.isinf(result) and not math.isinf(one) and not math.isinf(other):
             raise SqlError("22003", "value out of range: overflow")

@@ -23,7 +23,9 @@ COLLATION = "pg_numeric"
 MAX_LENGTH = 1_000  # characters of a constant
 MAX_DIGITS = 4_000  # counts the digits on both sides of the point
 
-_MIN_SIGNIFICANT_DIGITS, _MAX_QUOTIENT_SCALE, _DIGITS_IN_GROUP = 16, 1_000, 4
+_MIN_SIGNIFICANT_DIGITS = 16
+_MAX_QUOTIENT_SCALE = 1_000
+_DIGITS_IN_GROUP = 4
 _CONSTANT = re.compile(r"([0-9]*+)(?:\.([0-9]*+))?(?:[eE]([+-]?[0-9]++))?")
 _TOO_LONG = 10**MAX_DIGITS
 _EXPONENT_BIAS = 500_000  # a bias that makes every exponent in a sort key six digits long
@@ -42,7 +44,8 @@ class Number(NamedTuple):
     def __str__(self) -> str:
         digits = str(abs(self.units)).rjust(self.scale + 1, "0")
         sign = "-" if self.units < 0 else ""
-        whole, rest = digits[: len(digits) - self.scale], digits[len(digits) - self.scale :]
+        whole = digits[: len(digits) - self.scale]
+        rest = digits[len(digits) - self.scale :]
         return f"{sign}{whole}.{rest}" if rest else sign + whole
 
     def at(self, scale: int) -> int:
@@ -78,7 +81,8 @@ def constant_text(text: str) -> str:
     whole, rest, exponent = found.groups("") if found is not None else ("", "", "")
     if not whole + rest:
         raise NotSupported(f"the NUMERIC constant {text:.40}")
-    units, scale = int(whole + rest), len(rest) - int(exponent or 0)
+    units = int(whole + rest)
+    scale = len(rest) - int(exponent or 0)
     if abs(scale) > MAX_DIGITS:
         raise NotSupported(f"a NUMERIC of more than {MAX_DIGITS} digits: {text:.40}")
     return stored(Number(units * 10 ** max(-scale, 0), max(scale, 0)))
@@ -116,7 +120,8 @@ def _product(left: Number, right: Number) -> Number:
 def _first_group(value: Number) -> tuple[int, int]:
     """Returns (weight, first digit) in base 10,000, aligned at the point. Zero gives (0, 0)."""
     digits = str(abs(value.units)).rjust(value.scale + 1, "0")
-    whole, rest = digits[: len(digits) - value.scale].lstrip("0"), digits[len(digits) - value.scale :]
+    whole = digits[: len(digits) - value.scale].lstrip("0")
+    rest = digits[len(digits) - value.scale :]
     if whole:
         weight = (len(whole) - 1) // _DIGITS_IN_GROUP
         return weight, int(whole[: len(whole) - weight * _DIGITS_IN_GROUP])
@@ -131,7 +136,8 @@ def _quotient(left: Number, right: Number) -> Number:
     """Follows PostgreSQL's `select_div_scale`: aims at 16 or more significant digits, rounds half away from zero."""
     if right.units == 0:
         raise SqlError("22012", "division by zero")
-    (weight, digit), (other_weight, other_digit) = _first_group(left), _first_group(right)
+    (weight, digit) = _first_group(left)
+    (other_weight, other_digit) = _first_group(right)
     quotient_weight = weight - other_weight - (digit <= other_digit)
     scale = max(_MIN_SIGNIFICANT_DIGITS - quotient_weight * _DIGITS_IN_GROUP, left.scale, right.scale, 0)
     scale = min(scale, _MAX_QUOTIENT_SCALE)
@@ -230,7 +236,8 @@ def key(value: str | None) -> str | None:
 
 def compare(left: str, right: str) -> int:
     """Implements the collation: returns -1, 0 or 1."""
-    one, other = key(left) or "", key(right) or ""
+    one = key(left) or ""
+    other = key(right) or ""
     return (one > other) - (one < other)
 
 

@@ -69,9 +69,11 @@ class Pattern(NamedTuple):
         steps = 0
         for run in self.middle:
             if isinstance(run, str):
-                at, length = text.find(run, at, end), len(run)
+                at = text.find(run, at, end)
+                length = len(run)
             else:
-                (at, steps), length = run.find(text, at, end, steps), run.length
+                (at, steps) = run.find(text, at, end, steps)
+                length = run.length
             if at < 0:
                 return False
             at += length

@@ -14,8 +14,10 @@ from typing import Any
 
 from txstore.errors import BadRequest
 
-INT_MIN, INT_MAX = -(1 << 31), (1 << 31) - 1
-BIGINT_MIN, BIGINT_MAX = -(1 << 63), (1 << 63) - 1
+INT_MIN = -(1 << 31)
+INT_MAX = (1 << 31) - 1
+BIGINT_MIN = -(1 << 63)
+BIGINT_MAX = (1 << 63) - 1
 SPACES = " \t\n\v\f\r"
 _MANY_DIGITS = 20  # no BIGINT has this many
 _INTEGER = re.compile(r"[+-]?[0-9]+")

@@ -101,7 +101,8 @@ def check_text(text: str) -> str:
 
 
 def _integers(to: str) -> Converter:
-    low, high = -(1 << BITS[to] - 1), (1 << BITS[to] - 1) - 1
+    low = -(1 << BITS[to] - 1)
+    high = (1 << BITS[to] - 1) - 1
 
     def encode(value: Value) -> Value:
         if (type(value) is int and low <= value <= high) or value is None:
@@ -138,7 +139,8 @@ def _to_float(to: str, value: int | float | str) -> Value:
         exact = float(value)
         found = struct.unpack("<f", struct.pack("<f", exact))[0] if to == REAL else exact
     except OverflowError:
-        exact, found = 1.0, 0.0
+        exact = 1.0
+        found = 0.0
     if exact and not found:
         raise BadRequest(f"{display_name(to)} out of range", sqlstate="22003")
     return doubles.stored(found)
@@ -251,7 +253,8 @@ def to_client(type: str, value: Value) -> Value:
 
 def result_parser(type: str) -> Converter:
     """Returns the function that converts PostgreSQL's text to the client's form."""
-    parse, decode = parser(type), decoder(type)
+    parse = parser(type)
+    decode = decoder(type)
 
     def convert(text: str) -> Value:
         assert decode is not None, "other types only need their parser"

@@ -33,16 +33,19 @@ class ChildEngine(SqliteEngine):
     def spill(self, txn: bytes, number: int, images: Sequence[Image], ts: int) -> None:
         """Records even a spill that has no row for these slots, because it may be undone."""
         self._step(lambda: self._tables.before_install(images))
-        own, layout = self._own(images), self._tables.layouts[images[0].table]
+        own = self._own(images)
+        layout = self._tables.layouts[images[0].table]
         super().install(own, ts)
         self._step(lambda: spills.hide(self._main, layout, txn, number, own, ts))
 
     def _own(self, images: Sequence[Image]) -> list[Image]:
         """A row whose new key belongs to the other child is deleted in one, and inserted in the other."""
-        layouts, found = self._tables.layouts, list[Image]()
+        layouts = self._tables.layouts
+        found = list[Image]()
         filters = {id: key_filter(layouts[id].table, self._slots) for id in {each.table for each in images}}
         for image in images:
-            is_own, key_of = filters[image.table], layouts[image.table].key_of
+            is_own = filters[image.table]
+            key_of = layouts[image.table].key_of
             row = image.row if image.row is not None and is_own(key_of(image.row)) else None
             if image.old_key is not None and is_own(image.old_key):
                 found.append(Image(image.table, image.old_key, image.old_ts, row))

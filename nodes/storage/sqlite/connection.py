@@ -98,7 +98,8 @@ def _readable(table: str, column: str) -> bool:
     return _READABLE.fullmatch(table) is not None or (column == "" and _RESERVED.match(table) is None)
 
 
-RESULT_ROWS, RESULT_BYTES = 10_000, MAX_MESSAGE_BYTES
+RESULT_ROWS = 10_000
+RESULT_BYTES = MAX_MESSAGE_BYTES
 
 # A row stays within its page only if it fills at most a quarter of it. Otherwise its rest takes a whole further page,
 # so with SQLite's default of 4 KiB, rows of 1 KB took four times their size. The files of 0.4.0 keep that default.

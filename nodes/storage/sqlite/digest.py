@@ -17,7 +17,9 @@ from nodes.storage.sqlite.connection import SqliteConnection
 from nodes.storage.sqlite.spills import read_timestamp
 from txstore.errors import SnapshotTooOld
 
-PART_ROWS, PART_BYTES = 2_000, 1 << 20  # measured: 5 ms of a worker's CPU time
+# measured: 5 ms of a worker's CPU time
+PART_ROWS = 2_000
+PART_BYTES = 1 << 20
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -35,15 +37,19 @@ def digest_at(connection: SqliteConnection, tables: Sequence[TableRange], ts: in
 
 
 def _digest(connection: SqliteConnection, tables: Sequence[TableRange], ts: int) -> Digest:
-    hasher, rows, size = hashlib.blake2b(digest_size=16), 0, 0
+    hasher = hashlib.blake2b(digest_size=16)
+    rows = 0
+    size = 0
     for index, table in enumerate(tables):
         if not list(connection.execute("SELECT 1 FROM engine_tables WHERE id = ? AND laid_out", (table.table,))):
             continue
-        width, at = len(table.keys), read_timestamp(connection, table.table, ts)
+        width = len(table.keys)
+        at = read_timestamp(connection, table.table, ts)
         for row in connection.execute(_rows_of(table), (at, PART_ROWS - rows, *table.after)):
             encoded = _encode((table.table, row))
             hasher.update(encoded)
-            rows, size = rows + 1, size + len(encoded)
+            rows = rows + 1
+            size = size + len(encoded)
             if rows >= PART_ROWS or size >= PART_BYTES:
                 return Digest(hasher.digest(), index, tuple(row[:width]))
     return Digest(hasher.digest(), len(tables))

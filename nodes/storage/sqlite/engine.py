@@ -313,8 +313,10 @@ class SqliteEngine(SqliteStore):
     def evaluate(self, fragments: Sequence[Fragment], staged: Sequence[Image] = (), budget_ms: float = 0) -> Evaluation:
         """Raises ReplicaStopped or StoreBlocked if the file or the machine fails, whatever the client sent."""
         assert not self._applying, "nothing is evaluated between begin and commit"
-        main, changes = self._main, self._changes
-        statement, rows = -1, []
+        main = self._main
+        changes = self._changes
+        statement = -1
+        rows = []
         # Ready rows are their own images. SQLite still tries them, because one that it refuses would stop all replicas.
         is_ready = not staged and has_only_ready_rows(fragments)
         ready = [Image(each.tables[0][0], None, 0, row) for each in fragments for row in each.batch] if is_ready else []

@@ -25,8 +25,11 @@ class ChangeScanner:
     """Works within a local transaction that has read the horizon, on a table that is materialized."""
 
     def __init__(self, connection: SqliteConnection, table: int, scan: FeedScan) -> None:
-        self._connection, self._table, self._scan = connection, table, scan
-        self._keys, self._history = ", ".join(scan.keys), f"{scan.table}__history"
+        self._connection = connection
+        self._table = table
+        self._scan = scan
+        self._keys = ", ".join(scan.keys)
+        self._history = f"{scan.table}__history"
         columns = ", ".join(["_ts", *scan.columns])
         same = " AND ".join([f"{key} = ?{number}" for number, key in enumerate(scan.keys, 2)])
         newest = f"SELECT _end, {columns} FROM {self._history} WHERE {same} AND _ts <= ?1 ORDER BY _ts DESC LIMIT 1"
@@ -37,7 +40,8 @@ class ChangeScanner:
         """Returns the first changes up to `ts`, each as [commit timestamp, key, before, after, bytes], and the commit
         timestamp of the next one, or 0. Raises BudgetExceeded."""
         found: list[list[Any]] = []
-        total, budget = 0, self._connection.budget
+        total = 0
+        budget = self._connection.budget
         versions = self._all(ts) if self._scan.part in (FIRST_ROWS, LAST_ROWS) else self._changed(ts)
         for earlier, commit_ts, key in versions:
             is_first = not found or commit_ts == found[0][0]
@@ -69,7 +73,8 @@ class ChangeScanner:
 
     def _all(self, ts: int) -> Iterator[ChangedKey]:
         """Finds the keys of all rows at `ts`, which is the table's first or last timestamp."""
-        scan, keys = self._scan, self._keys
+        scan = self._scan
+        keys = self._keys
         commit_ts = ts if scan.part == FIRST_ROWS else ts + 1
         ts = read_timestamp(self._connection, self._table, ts)  # the transaction that ends a table may have written it
         rest = f" AND ({keys}) > ({self._placeholders()})" if scan.key else ""
@@ -93,7 +98,8 @@ class ChangeScanner:
 
     def _committed(self, after: int, until: int) -> list[ChangedKey]:
         """Finds the keys through the indexes of the timestamps."""
-        scan, keys = self._scan, self._keys
+        scan = self._scan
+        keys = self._keys
         sources = [
             ("_ts", f"{scan.table} WHERE {COMMITTED}"),
             ("_ts", f"{self._history} WHERE _end > ?1"),

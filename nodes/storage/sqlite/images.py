@@ -138,7 +138,8 @@ def _insert_batches(
     for image in images:
         (inserts.setdefault(image.table, []) if image.old_key is None else others).append(image)
     for table, added in inserts.items():
-        layout, count = layouts[table], layouts[table].batch_rows
+        layout = layouts[table]
+        count = layouts[table].batch_rows
         end = len(added) - len(added) % count
         for start in range(0, end, count):
             _insert_batch(connection, layout, added[start : start + count], at)
@@ -199,9 +200,11 @@ def _keeps_key(layout: Layout, image: Image) -> bool:
 def _mismatch_error(connection: SqliteConnection, layout: Layout, image: Image, reason: str) -> ReplicaStopped:
     """Returns an error that names the table, the key, and the expected and actual versions."""
     if image.old_key is not None:
-        key, expected = tuple(image.old_key), f"version {image.old_ts}"
+        key = tuple(image.old_key)
+        expected = f"version {image.old_ts}"
     else:
-        key, expected = layout.key_of(image.row or ()), "no version"
+        key = layout.key_of(image.row or ())
+        expected = "no version"
     try:
         versions = [found for (found,) in connection.execute(layout.find, key)]
         found = f"version {versions[0]}" if versions else "no version"

@@ -25,12 +25,17 @@ from nodes.sql.sizes import bytes_sql
 from nodes.sql.values.functions import TRUSTED
 from nodes.sql.values.types import FLOATS, STORED_AS_INTEGERS
 
-RANGE, BOOL, REAL, CHECK = "range", "bool", "real", "check"
+RANGE = "range"
+BOOL = "bool"
+REAL = "real"
+CHECK = "check"
 COMMITTED = "_ts <> 0"  # only queries with this condition use the index of `_ts`, and no evaluation writes to it
 _GAP = "gap".ljust(64, "_")  # no user's column has so long a name that ends in a digit
 BATCH_VALUES = 100  # measured: one INSERT for these takes half as long as one for each row
 # A layout takes a few times the bytes of its definition.
-SMALL_BYTES, SMALL_CACHE_SIZE, LARGE_CACHE_SIZE = 4 << 10, 10_000, 50
+SMALL_BYTES = 4 << 10
+SMALL_CACHE_SIZE = 10_000
+LARGE_CACHE_SIZE = 50
 
 # A DOUBLE column has the type ANY, because NaN is stored as text (nodes/sql/values/doubles.py).
 _STORED_AS = {**dict.fromkeys((*STORED_AS_INTEGERS, BOOLEAN), "INTEGER"), **dict.fromkeys(FLOATS, "ANY"), BYTEA: "BLOB"}
@@ -50,7 +55,8 @@ class Layout:
         self.stored_key_of = _key_reader(tuple(at + 1 for at in table.primary_key))
         self.constraints: dict[str, tuple[str, str]] = {}
         self.create, self.create_history = self._current_ddl(), self._history_ddl()
-        history, ends = quote(f"{table.physical}__history"), quote(f"{table.physical}__ends")
+        history = quote(f"{table.physical}__history")
+        ends = quote(f"{table.physical}__ends")
         self.create_end_index = f"CREATE INDEX {ends} ON {history} (_end)"
         begins = quote(f"{table.physical}__begins")
         self.create_ts_index = f"CREATE INDEX {begins} ON {quote(table.physical)} (_ts) WHERE {COMMITTED}"
@@ -78,8 +84,10 @@ class Layout:
         - `prune`, and `clear` for a dropped table, take (horizon, row limit), as do the queries for the rows' sizes.
         OR FAIL saves SQLite a statement journal, which is safe because a failed install is rolled back completely.
         """
-        table, width = self.table, len(self.table.columns)
-        current, history = quote(table.physical), quote(f"{table.physical}__history")
+        table = self.table
+        width = len(self.table.columns)
+        current = quote(table.physical)
+        history = quote(f"{table.physical}__history")
         names = [column.sql for column in table.columns]
         keys = [names[at] for at in table.primary_key]
         by_key = " AND ".join(f"{key} = ?" for key in keys)
@@ -96,7 +104,8 @@ class Layout:
         self.cleared_sizes = f"SELECT {size} FROM {current} WHERE _ts <= ? LIMIT ?"
         self.find = f"SELECT _ts FROM {current} WHERE {by_key}"
         columns = ", ".join(names)
-        into, into_history = f"INTO {current} (_ts, {columns})", f"INTO {history} (_ts, _end, {columns})"
+        into = f"INTO {current} (_ts, {columns})"
+        into_history = f"INTO {history} (_ts, _end, {columns})"
         found = f"FROM {current} WHERE {by_key} AND _ts = ?"
         self.archive = f"INSERT OR FAIL {into_history} SELECT _ts, ?, {columns} {found}"
         self.restore = f"INSERT {into} SELECT _ts, {columns} FROM {history} WHERE _end = ?"

@@ -89,7 +89,8 @@ def _rewind_entry(connection: SqliteConnection, table: TableDef, is_materialized
     earlier = _rewind_definition(connection, table, ts)
     if not is_materialized:
         return
-    current, history = table.physical, f"{table.physical}__history"
+    current = table.physical
+    history = f"{table.physical}__history"
     if earlier is None:
         connection.execute(f"DROP TABLE {current}; DROP TABLE {history}")
         return

@@ -26,7 +26,8 @@ from nodes.storage.sqlite.errors import STORAGE_ERRORS, storage_error
 from txstore.errors import Corrupt, ReplicaStopped, SyncFailed
 
 FORMAT = 7
-PAGE_RECORDS, PAGE_BYTES = 500, 256 << 10
+PAGE_RECORDS = 500
+PAGE_BYTES = 256 << 10
 
 _STATE_TABLE = """
 CREATE TABLE engine_state (one INTEGER PRIMARY KEY CHECK (one = 1), format INTEGER NOT NULL, applied INTEGER NOT NULL,
@@ -47,7 +48,8 @@ class SqliteStore:
     """
 
     def __init__(self, path: Path | None, tables: str, clock: Callable[[], float] = time.thread_time) -> None:
-        self.path, self._clock = path, clock
+        self.path = path
+        self._clock = clock
         self._main = open_file(path, clock)
         self._copies = 0
         self._measured = (-1, 0)  # the count of changed rows when the size was last read, and that size
@@ -170,7 +172,8 @@ class SqliteStore:
         self._roll_back()
         self._pending_slot, self._pending_epoch, self._pending_ts = self._applied, self._epoch, self._largest_ts
         self._pending_config = self._configuration
-        self._applying, self._failed = False, ""
+        self._applying = False
+        self._failed = ""
 
     def advance(self, slot: int, epoch: int) -> None:
         assert self._applying, "an entry is applied between begin and commit"

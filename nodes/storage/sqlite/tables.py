@@ -59,7 +59,8 @@ CREATE TABLE engine_versions (table_id INTEGER NOT NULL, version INTEGER NOT NUL
     PRIMARY KEY (table_id, version)) STRICT, WITHOUT ROWID;
 """
 # After deleting this much of one table, `collect_garbage` rests for some calls.
-PRUNED_BYTES, PAUSED_CALLS = 8 << 20, 10
+PRUNED_BYTES = 8 << 20
+PAUSED_CALLS = 10
 PRUNE_BATCH_TABLES = 200  # limits the tables per call, because each needs its own statement on the event loop
 DROP_BATCH_TABLES = 10  # the same for dropped tables, for each of which SQLite scans its whole schema
 
@@ -115,7 +116,8 @@ class SqliteTables:
 
     def _cache(self, table: int, cached: _Table | None) -> None:
         """Updates the cache. Entries that remain are overwritten in place, because other threads may be reading."""
-        before, is_live = self._tables.get(table), cached is not None and not cached.dropped
+        before = self._tables.get(table)
+        is_live = cached is not None and not cached.dropped
         if cached is not None:
             self._tables[table] = cached
             self._note_name(table, cached.layout.table.name)
@@ -262,7 +264,8 @@ class SqliteTables:
 
     def define(self, ddl: Ddl, at: int) -> None:
         """Applies DDL at the timestamp `at`. Raises apsw.Error or ReplicaStopped."""
-        change, execute = as_change(ddl), self._connection.execute
+        change = as_change(ddl)
+        execute = self._connection.execute
         for table in change.dropped:
             execute("UPDATE engine_tables SET dropped = ? WHERE id = ?", (at, table))
             self._change(table, self._live(ddl, table)._replace(dropped=at))
@@ -291,7 +294,8 @@ class SqliteTables:
 
     def _store(self, table: TableDef, cached: _Table | None, versions: tuple[tuple[int, int], ...]) -> None:
         definition = msgspec.msgpack.encode(table)
-        layout, is_materialized = layout_of(definition), cached is not None and cached.is_materialized
+        layout = layout_of(definition)
+        is_materialized = cached is not None and cached.is_materialized
         if cached is not None and is_materialized and cached.layout.create != layout.create:
             self._rewrite(layout)
         row = (table.id, definition, int(is_materialized))
@@ -302,7 +306,8 @@ class SqliteTables:
         """Commits the spilled schema changes of these entries at the timestamp `at`."""
         execute = self._connection.execute
         for table in tables:
-            cached, row = self._tables[table], (at, table, UNCOMMITTED)
+            cached = self._tables[table]
+            row = (at, table, UNCOMMITTED)
             execute("UPDATE engine_versions SET since = ? WHERE table_id = ? AND since = ?", row)
             execute("UPDATE engine_tables SET dropped = ? WHERE id = ? AND dropped = ?", row)
             if _has_replaced(self._connection):
@@ -322,7 +327,8 @@ class SqliteTables:
                 self._revert(cached, table in written)
 
     def _revert(self, cached: _Table, is_written: bool) -> None:
-        execute, newer = self._connection.execute, cached.layout.table
+        execute = self._connection.execute
+        newer = cached.layout.table
         sql = "DELETE FROM engine_replaced WHERE table_id = ? AND version = ? RETURNING definition"
         ((definition,),) = execute(sql, (newer.id, cached.versions[-2][0]))
         execute("DELETE FROM engine_versions WHERE table_id = ? AND version = ?", (newer.id, newer.version))
@@ -333,7 +339,8 @@ class SqliteTables:
 
     def _rewrite(self, layout: Layout) -> None:
         """Overwrites a table's definition, which must keep all existing columns (see the module docstring)."""
-        execute, physical = self._connection.execute, layout.table.physical
+        execute = self._connection.execute
+        physical = layout.table.physical
         ((schema_version,),) = execute("PRAGMA schema_version")
         execute("PRAGMA writable_schema = ON")
         for name, sql in ((physical, layout.create), (f"{physical}__history", layout.create_history)):
@@ -389,7 +396,8 @@ class SqliteTables:
 
     def _remove(self, table: int, horizon: int, limit: int) -> int:
         """Deletes rows of a dropped table and returns their number. Removes the table once it is empty."""
-        cached, removed = self._tables[table], 0
+        cached = self._tables[table]
+        removed = 0
         if cached.is_materialized:
             removed = self._delete(cached.layout.clear, cached.layout.cleared_sizes, horizon, limit)
         if removed < limit:

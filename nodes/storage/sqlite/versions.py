@@ -20,7 +20,9 @@ from nodes.storage.sqlite.tables import VERSIONS_AT, read_definition
 from txstore.errors import SnapshotTooOld
 from txstore.protocol.versions import CATALOG_SHARD, VersionScan, VersionsPage
 
-PAGE_ROWS, PAGE_BYTES = 20_000, 2 << 20  # measured: 0.7 s for these rows
+# measured: 0.7 s for these rows
+PAGE_ROWS = 20_000
+PAGE_BYTES = 2 << 20
 FIRST_PAGE_ROWS = 1_000  # the archiver gives a first page little time
 
 _SNAPSHOT = f"SELECT *, ?1, false FROM ({VERSIONS_AT}) WHERE ?2 = 0"
@@ -51,7 +53,8 @@ def read_versions(connection: SqliteConnection, scan: VersionScan, ts: int, hori
 
 
 def _definitions(connection: SqliteConnection, after: int, until: int, cursor: _Cursor) -> VersionsPage:
-    page, size = VersionsPage(until), 0
+    page = VersionsPage(until)
+    size = 0
     for id, version, ts, is_dropped in sorted(connection.execute(_CHANGED if after else _SNAPSHOT, (until, after))):
         if id == CATALOG_TABLE or (id, ts) <= (cursor.table, cursor.ts):
             continue
@@ -66,7 +69,8 @@ def _definitions(connection: SqliteConnection, after: int, until: int, cursor: _
 
 
 def _rows(connection: SqliteConnection, scan: VersionScan, until: int, cursor: _Cursor) -> VersionsPage:
-    page, size = VersionsPage(until), 0
+    page = VersionsPage(until)
+    size = 0
     limit = PAGE_ROWS if scan.cursor else min(PAGE_ROWS, FIRST_PAGE_ROWS)
     for id in sorted(scan.tables):
         if id < cursor.table or (table := _materialized(connection, id)) is None:

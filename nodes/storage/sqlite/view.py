@@ -67,7 +67,8 @@ class StoreView:
 
     def tables(self) -> list[TableDef]:
         """Decodes only the definitions that are new since the last call."""
-        execute, cached = self._connection.execute, self._entries
+        execute = self._connection.execute
+        cached = self._entries
         newest = "SELECT id, (SELECT max(version) FROM engine_versions WHERE table_id = id) FROM engine_tables"
         keys = list(execute(f"{newest} WHERE dropped = 0"))
         self._entries = {key: cached.get(key) or self._definition(key[0]) for key in keys}
@@ -171,7 +172,8 @@ class StoreView:
         layout = self._fetched.get(fragment.tables[0][0])
         if layout is None or not self._is_materialized(layout.table.id):
             return None
-        name, keys = layout.table.physical, ", ".join(_keys(layout.table))
+        name = layout.table.physical
+        keys = ", ".join(_keys(layout.table))
         both = f"SELECT * FROM main.{name} UNION ALL SELECT * FROM store.{name} WHERE {_is_unseen(layout.table)}"
         self._connection.execute(f"CREATE TEMP VIEW {name} AS {both} ORDER BY {keys}")
         rows = None
@@ -187,7 +189,8 @@ class StoreView:
     def _change(self, fragment: Fragment) -> list[list[Any]]:
         """Runs a write, and repeats it until no new key collides with an unfetched row. SQLite works row by row, so the
         first error is the same as in the replica's engine."""
-        connection, begun_at = self._connection, len(self._changes)
+        connection = self._connection
+        begun_at = len(self._changes)
         while True:
             connection.execute("SAVEPOINT change")
             connection.db.preupdate_hook(self._on_change)
@@ -271,7 +274,8 @@ class StoreView:
             self._fetch_where(layout.table, _only_unseen(layout.table, condition), fragment.params, max_bytes)
 
     def _fetch_where(self, table: TableDef, condition: str, params: Sequence[Any], max_bytes: int) -> None:
-        keys, seen = ", ".join(_keys(table)), _seen(table)
+        keys = ", ".join(_keys(table))
+        seen = _seen(table)
         matching = f"(SELECT * FROM store.{table.physical}{condition}) AS {table.physical}"
         unseen = f"SELECT * FROM {matching} WHERE {_is_unseen(table)} LIMIT -1"  # so only these rows are counted
         found = f"SELECT * FROM ({unseen}) WHERE {sizes.byte_limit_sql(table.columns, max_bytes)}"
@@ -293,7 +297,9 @@ class StoreView:
         """Returns the new keys that collide with unfetched rows of the store."""
         found = []
         for layout in self._fetched.values():
-            table, name, key_of = layout.table, layout.table.physical, layout.stored_key_of
+            table = layout.table
+            name = layout.table.physical
+            key_of = layout.stored_key_of
             written = [(old, key_of(new)) for changed, old, new in changes if changed == name and new is not None]
             keys = [key for old, key in written if old is None or key_of(old) != key]
             if keys and self._is_materialized(table.id):

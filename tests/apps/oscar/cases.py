@@ -42,7 +42,8 @@ class Shop(TestCase):
         self.assertEqual(self.book.stockrecords.get().num_allocated, 2)
 
     def test_an_offer_covers_the_subcategories(self):
-        books, basket = factories.RangeFactory(), self.basket()
+        books = factories.RangeFactory()
+        basket = self.basket()
         books.included_categories.add(self.category.get_parent())
         factories.create_offer(product_range=books)
         Applicator().apply(basket)

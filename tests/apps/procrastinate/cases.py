@@ -90,7 +90,8 @@ class Jobs(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(payloads, [f'{{"type" : "job_inserted", "job_id" : {job}}}'])
 
     async def test_the_job_of_a_lost_worker_is_found(self):
-        job, worker = await note.defer_async(number=1), await manager.register_worker()
+        job = await note.defer_async(number=1)
+        worker = await manager.register_worker()
         await manager.fetch_job(None, worker)
         self.assertIn(worker, await manager.prune_stalled_workers(0))
         self.assertEqual([each.id for each in await manager.get_stalled_jobs()], [job])

@@ -21,7 +21,8 @@ def run_and_record(runner, suite):
             super().addSuccess(test)
             passed.append((test, ""))
 
-    passed, runner.resultclass = [], Result
+    passed = []
+    runner.resultclass = Result
     result = _run(runner, suite)
     failed = [*result.errors, *result.failures, *((test, "") for test in result.unexpectedSuccesses)]
     groups = {"skipped": result.skipped, "passed": passed + result.expectedFailures, "failed": failed}

@@ -58,7 +58,8 @@ def test_empty_data_cannot_be_proposed() -> None:
 @pytest.mark.long
 def test_phase_1_reads_ten_thousand_open_slots_page_by_page() -> None:
     """P17: n2 holds the odd slots under ballot 1.2, and n3 all slots under 1.3. n2 crashes between two pages."""
-    old, new = next_ballot(0, 2), next_ballot(0, 3)
+    old = next_ballot(0, 2)
+    new = next_ballot(0, 3)
     cluster = LogCluster(PaxosReplica, timing=Timing(max_batch_bytes=20_000), started=False)
     lower = [Entry(slot, old, b"old") for slot in range(1, 10_001, 2)]
     upper = [Entry(slot, new, b"new") for slot in range(1, 10_001)]
@@ -138,7 +139,8 @@ def test_the_records_rebuild_an_acceptor_exactly() -> None:
             for node in cluster.nodes:
                 core = cluster[node]
                 assert isinstance(core, PaxosReplica)
-                live, recovered = core._acceptor, Acceptor(records_of(cluster, node), 1 << 20)
+                live = core._acceptor
+                recovered = Acceptor(records_of(cluster, node), 1 << 20)
                 assert (recovered.promised, recovered.last_slot, recovered.entries) == (
                     live.promised,
                     live.last_slot,

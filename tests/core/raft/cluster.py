@@ -36,7 +36,8 @@ class Disk:
 
     def __init__(self) -> None:
         self.records: list[Any] = []
-        self.term, self.vote = 0, 0
+        self.term = 0
+        self.vote = 0
         self.log: list[Entry] = []
 
     def write(self, records: list[Any]) -> None:
@@ -45,7 +46,8 @@ class Disk:
             if isinstance(record, HardState):
                 assert record.term >= self.term, "a journal's terms never fall"
                 assert record.term > self.term or self.vote in (0, record.vote), "a node votes only once in a term"
-                self.term, self.vote = record.term, record.vote
+                self.term = record.term
+                self.vote = record.vote
             elif isinstance(record, Compacted):
                 del self.log[record.slot if record.emptied else len(self.log) :]
             else:
@@ -83,7 +85,8 @@ class Invariants:
         assert replica.epoch >= self.terms.get(node.name, 0), "terms rise"
         assert replica.chosen_slot >= self.commits.get(node.name, 0), "the commit index rises"
         assert replica.chosen_slot <= replica.last_slot
-        self.terms[node.name], self.commits[node.name] = replica.epoch, replica.chosen_slot
+        self.terms[node.name] = replica.epoch
+        self.commits[node.name] = replica.chosen_slot
         self.max_commit_index = max(self.max_commit_index, replica.chosen_slot)
         if replica.is_leader and replica.epoch not in self.leaders:
             self._on_new_leader(node)
@@ -264,7 +267,9 @@ class Cluster:
         node = self.nodes[name]
         node.delivered = self.invariants.chosen[: node.stored]
         node.replica = self._build(name, node.disk.records, applied=_position(node.delivered))
-        node.requested_reads, node.reads, node.is_up = [], [], True
+        node.requested_reads = []
+        node.reads = []
+        node.is_up = True
         self.invariants.on_restart(node)
 
     # -- the store
@@ -277,7 +282,8 @@ class Cluster:
         node = self.nodes[name]
         if slot <= len(node.delivered) or node.replica.is_leader:
             return False
-        node.delivered, node.stored = self.invariants.chosen[:slot], slot
+        node.delivered = self.invariants.chosen[:slot]
+        node.stored = slot
         node.disk.install_snapshot(node.delivered)
         node.replica.install(_position(node.delivered), epoch)
         self.invariants.on_step(node)

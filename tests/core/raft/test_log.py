@@ -60,7 +60,8 @@ def test_a_batch_is_the_longest_that_fits_but_never_empty(epochs: list[int], dat
 @quick
 @given(st.lists(st.tuples(st.sampled_from(["append", "cut", "record", "sync"]), st.integers(0, 5)), max_size=40))
 def test_the_durable_slots_match_a_replay_of_the_synced_records(steps: list[tuple[str, int]]) -> None:
-    log, synced = RaftLog(), 0
+    log = RaftLog()
+    synced = 0
     written: list[LogSuffix] = []
     epoch = 1
     for step, number in steps:

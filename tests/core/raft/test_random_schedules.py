@@ -133,7 +133,8 @@ class Schedule:
 
     def lose_peer(self) -> None:
         """Breaks a connection. Its messages are lost, and the receiver notices."""
-        name, peer = self.any_up(), self.random.choice(self.cluster.members)
+        name = self.any_up()
+        peer = self.random.choice(self.cluster.members)
         if name is not None:
             self.cluster.links[peer, name] = deque()
             self.cluster.nodes[name].replica.on_peer_lost(peer)

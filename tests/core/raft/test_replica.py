@@ -32,7 +32,8 @@ def build(records: list[Any]) -> RaftReplica:
 @pytest.mark.parametrize(("old", "new"), [(3, 5), (4, 2)])
 def test_a_truncation_just_before_a_store_is_installed_survives_a_restart(old: int, new: int) -> None:
     """Between two drains, a leader replaces 61..100 with 61..80, and a store as of slot 80 arrives."""
-    replica, disk = build([]), []
+    replica = build([])
+    disk = []
 
     def drain() -> None:
         effects = replica.drain()
@@ -72,7 +73,8 @@ def test_a_probe_leaves_out_a_huge_entry_which_follows_its_answer() -> None:
 
 def test_a_proposal_is_refused_unless_it_names_the_epoch_of_this_leadership() -> None:
     cluster = led_by_n1()
-    leader, follower = cluster.nodes[1].replica, cluster.nodes[2].replica
+    leader = cluster.nodes[1].replica
+    follower = cluster.nodes[2].replica
     with pytest.raises(NotLeader):
         leader.propose(b"x", leader.epoch - 1)
     with pytest.raises(NotLeader):

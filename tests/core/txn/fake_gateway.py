@@ -15,7 +15,9 @@ from nodes.core.txn.messages import (
 from nodes.sql.schema import ShardRows
 from tests.core.txn.fakes import GATEWAY_NODE, new_id, update
 
-TXN, ONE_SHARD_TXN, OLD = new_id(2), new_id(2, "s1"), new_id(1)
+TXN = new_id(2)
+ONE_SHARD_TXN = new_id(2, "s1")
+OLD = new_id(1)
 ROWS = [ShardRows([], 1)]
 DEADLINE = 100
 
@@ -26,7 +28,8 @@ class FakeGateway:
     def __init__(
         self, txn: bytes = TXN, refusal: Refused | None = None, leaders: tuple[int, int, int] = (1, 2, 3)
     ) -> None:
-        self.node, self.now = GATEWAY_NODE, 0
+        self.node = GATEWAY_NODE
+        self.now = 0
         self.leaders = dict(zip(("s1", "s2", "c2"), leaders, strict=True))
         self.sent: list[tuple[str, int, Any]] = []
         self.results: list[Any] = []

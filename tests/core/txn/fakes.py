@@ -30,8 +30,11 @@ class FakeHost:
     """Records all calls. The `answer_*` methods answer the oldest open request."""
 
     def __init__(self, group: str, node: int = 1) -> None:
-        self.group, self.node = group, node
-        self.now, self.clock_ms, self.leader = 0, 100_000, 0
+        self.group = group
+        self.node = node
+        self.now = 0
+        self.clock_ms = 100_000
+        self.leader = 0
         self.refusal: ErrorInfo | None = None
         self.constants = Constants()
         self.proposed: list[bytes] = []
@@ -137,7 +140,9 @@ class Replica:
     """Combines a state machine, its host and its log."""
 
     def __init__(self, machine: Any, host: FakeHost, decode: Callable[[bytes], Any], slot: int) -> None:
-        self.machine, self.host, self.decode = machine, host, decode
+        self.machine = machine
+        self.host = host
+        self.decode = decode
         self.slot = slot
         self.log: list[Entry] = []
 
@@ -158,7 +163,8 @@ class Replica:
         """Applies all proposals, including those that they cause, and returns them decoded."""
         applied = []
         while self.host.proposed:
-            data, self.host.proposed = self.host.proposed, []
+            data = self.host.proposed
+            self.host.proposed = []
             self.append(*data)
             applied += [self.decode(one) for one in data]
         return applied
@@ -229,7 +235,9 @@ class FakeSender:
     """Records all calls: (group or target, message) in `sent`, and (step, group) in `traced`."""
 
     def __init__(self, **leaders: int) -> None:
-        self.node, self.now, self.leaders = GATEWAY_NODE, 0, leaders
+        self.node = GATEWAY_NODE
+        self.now = 0
+        self.leaders = leaders
         self.sent: list[tuple[str, Any]] = []
         self.traced: list[tuple[str, str]] = []
 

@@ -83,7 +83,8 @@ class RandomTable:
 
     def writes(self) -> list[str]:
         """Returns a DELETE, an INSERT and an UPDATE for every possible row, in random order."""
-        name, numbers = self.table.name, self.table.numbers
+        name = self.table.name
+        numbers = self.table.numbers
         found = []
         for key in product(*self.table.keys.values()):
             where = " AND ".join(f"{column} = {value}" for column, value in zip(self.table.keys, key, strict=True))
@@ -100,6 +101,7 @@ class RandomTable:
 def planned_modes(fragment: Fragment) -> HeldLocks:
     modes: HeldLocks = {}
     for lock in fragment.locks:
-        resource, mode = (lock.table, lock.key), MODES[lock.mode]
+        resource = (lock.table, lock.key)
+        mode = MODES[lock.mode]
         modes[resource] = JOIN[modes.get(resource, mode)][mode]
     return modes

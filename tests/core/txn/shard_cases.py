@@ -14,8 +14,11 @@ def point(account: int, wait: int) -> Fragment:
     return Fragment(0, sql, [account], [(2, 1)], locks, False, point=True, rows=rows)
 
 
-OLD, TXN, YOUNG = new_id(1), new_id(2), new_id(3)
-COMMITTED, ABORTED = Outcome(TXN, True, 50, "c2"), Outcome(TXN, False, 0, "c2")
+OLD = new_id(1)
+TXN = new_id(2)
+YOUNG = new_id(3)
+COMMITTED = Outcome(TXN, True, 50, "c2")
+ABORTED = Outcome(TXN, False, 0, "c2")
 
 
 def prepared(*fragments: object) -> ShardReplica:

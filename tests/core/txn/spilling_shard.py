@@ -8,7 +8,9 @@ from nodes.sql.schema import Fragment
 from tests.core.txn.fakes import ShardReplica, new_id, step_of
 from tests.storage.bank import history, rows_now
 
-TXN, OLDER, YOUNGER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
+TXN = new_id(5, "c1")
+OLDER = new_id(1, "c1")
+YOUNGER = new_id(9, "c1")
 BEFORE = [[1, 100, None], [2, 200, None]]
 TABLE = (2, b"")
 

@@ -26,7 +26,9 @@ from nodes.workers.tasks import decode_rows
 from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from tests.storage.bank import ACCOUNTS
 
-FIRST, TXN, NEXT = new_id(1, "s1"), new_id(2), new_id(3)
+FIRST = new_id(1, "s1")
+TXN = new_id(2)
+NEXT = new_id(3)
 
 
 def request_closed(leader: ShardReplica, ts: int) -> None:
@@ -168,7 +170,8 @@ def test_a_follower_reads_a_table_only_by_the_definition_that_held_then_or_a_new
     leader.receive(Outcome(NEXT, True, 100, "c2"))
     leader.apply()
     slot = closed(leader, 110).slot
-    older, newer = select(1), select(1, version=2)
+    older = select(1)
+    newer = select(1, version=2)
 
     behind = follower_of(leader, before)
     assert read(behind, 90, before, older) == [[[1, 90]]]

@@ -23,9 +23,11 @@ from tests.core.txn.fakes import GATEWAY_NODE, CoordinatorReplica, new_id
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, COMMITTED, UNDECIDED
 
-TXN, OTHER = new_id(1), new_id(2)
+TXN = new_id(1)
+OTHER = new_id(2)
 DECIDE = Decide(TXN, GATEWAY_NODE, ["s1", "s2"])
-COMMIT, ABORT = DecideTxn(TXN, True, 50, ["s1", "s2"], ""), DecideTxn(TXN, False, 0, [], "in doubt")
+COMMIT = DecideTxn(TXN, True, 50, ["s1", "s2"], "")
+ABORT = DecideTxn(TXN, False, 0, [], "in doubt")
 IN_DOUBT = InDoubt(TXN, "s1", 4)
 
 

@@ -109,7 +109,8 @@ def assert_agree(coordinator: DurableState, model: Model) -> None:
     for key in KEYS:
         assert state.key(key) == model.key(key)
     for txn in TXNS:
-        record, expected = state.decision(txn), model.decision(txn)
+        record = state.decision(txn)
+        expected = model.decision(txn)
         if record is None or expected is None:  # only an expired decision may be missing
             assert record is None
             assert expected is None or state.is_expired(txn)
@@ -120,7 +121,8 @@ def assert_agree(coordinator: DurableState, model: Model) -> None:
 @settings(max_examples=300, deadline=None)
 @given(moves)
 def test_flushes_restarts_and_deletions_do_not_change_the_visible_state(steps: list[object]) -> None:
-    coordinator, model = DurableState(), Model()
+    coordinator = DurableState()
+    model = Model()
     for step in steps:
         if step == "flush":
             coordinator.state.flush()

@@ -12,7 +12,9 @@ from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, on
 from tests.core.txn.shard_cases import point
 from txstore.errors import Unavailable
 
-FIRST, SECOND, THIRD = new_id(1), new_id(2), new_id(3)
+FIRST = new_id(1)
+SECOND = new_id(2)
+THIRD = new_id(3)
 COMMITTED = {txn: Outcome(txn, True, 1_000 + at, "c2") for at, txn in enumerate((FIRST, SECOND, THIRD))}
 
 

@@ -14,7 +14,8 @@ ids = st.integers(0, 40).map(lambda number: number.to_bytes(4, "big"))
 @given(st.lists(ids), st.lists(ids, max_size=60), st.integers(1, 6))
 def test_a_stored_id_always_passes_the_filter(stored: list[bytes], added: list[bytes], max_recent: int) -> None:
     seen_ids = IdFilter(max(stored, default=b""))
-    default, id_filter.MAX_RECENT = id_filter.MAX_RECENT, max_recent
+    default = id_filter.MAX_RECENT
+    id_filter.MAX_RECENT = max_recent
     try:
         for each in added:
             seen_ids.add(each)

@@ -26,8 +26,13 @@ from tests.core.txn.fakes import GATEWAY_NODE, CoordinatorReplica, new_id
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, EXPIRED, UNDECIDED
 
-TXN, OTHER, THIRD = new_id(1), new_id(2), new_id(3)  # all are timestamped 5
-KEY, DIGEST, RESULT = b"k" * 16, b"d" * 16, b"rows"
+# all are timestamped 5
+TXN = new_id(1)
+OTHER = new_id(2)
+THIRD = new_id(3)
+KEY = b"k" * 16
+DIGEST = b"d" * 16
+RESULT = b"rows"
 BINDING = KeyBinding(KEY, DIGEST, RESULT)
 BOUND = KeyRecord(TXN, 50, 50, DIGEST, RESULT)
 FENCED = KeyRecord(b"", 0, 60)
@@ -245,7 +250,8 @@ def test_a_concurrent_fence_and_commit_agree(fence_first: bool) -> None:
     coordinator = CoordinatorReplica()
     coordinator.receive(Decide(TXN, GATEWAY_NODE, ["s1"], BINDING), KeyStatusRequest(1, KEY, GATEWAY_NODE, True))
     coordinator.host.answer_confirm()
-    commit, fence = encode(DecideTxn(TXN, True, 50, ["s1"], "", BINDING)), encode(FenceKey(KEY, 60))
+    commit = encode(DecideTxn(TXN, True, 50, ["s1"], "", BINDING))
+    fence = encode(FenceKey(KEY, 60))
     coordinator.host.answer_timestamp(50)
     coordinator.host.answer_timestamp(60)
     coordinator.host.proposed = [fence, commit] if fence_first else [commit, fence]

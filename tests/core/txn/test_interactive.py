@@ -32,7 +32,9 @@ from nodes.sql.schema import Fragment
 from tests.core.txn.fakes import GATEWAY_NODE, INCARNATION, ShardReplica, execute, new_id, row, select, step_of, update
 from txstore.protocol import ids
 
-TXN, OLDER, YOUNGER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
+TXN = new_id(5, "c1")
+OLDER = new_id(1, "c1")
+YOUNGER = new_id(9, "c1")
 step = partial(step_of, TXN)
 
 
@@ -207,7 +209,8 @@ def test_a_later_step_runs_once_the_tentative_prepare_is_taken_back() -> None:
 
 def test_a_step_of_another_incarnation_releases_no_lock_of_a_prepare_in_flight() -> None:
     """This leader got a duplicate of the first step, and the gateway goes on from the answer of the last leader."""
-    shard, later = ShardReplica(), step(2, select(1), keep=0, incarnation=7)
+    shard = ShardReplica()
+    later = step(2, select(1), keep=0, incarnation=7)
     shard.receive(replace(step(1, select(2)), prepares=True), later)
     shard.apply()
     assert len(shard.locks) == 1

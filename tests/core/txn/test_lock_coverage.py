@@ -19,7 +19,8 @@ from tests.core.txn.fakes import GATEWAY_NODE, new_id
 from tests.core.txn.random_tables import HeldLocks, RandomTable
 from tests.core.txn.sql_shard import SqlShard
 
-FIRST, SECOND = new_id(5), new_id(9)
+FIRST = new_id(5)
+SECOND = new_id(9)
 
 # These statements divide by a column, and their keys exclude the row (1, 1), in which that column is 0.
 BY_B = "CREATE TABLE pairs (a INT, b INT, d INT, PRIMARY KEY (a, b)) SHARD BY (b)"
@@ -104,7 +105,8 @@ def test_an_error_in_a_selected_row_is_reported(sql: str) -> None:
 @pytest.mark.long
 def test_guards_at_most_double_a_condition_and_a_statement_that_they_make_too_long_is_gathered() -> None:
     shard = SqlShard(BY_B, PAIRS)
-    listed, divided = ", ".join(map(str, range(10_000, 11_000))), " AND ".join(["2 / d > 0"] * 200)
+    listed = ", ".join(map(str, range(10_000, 11_000)))
+    divided = " AND ".join(["2 / d > 0"] * 200)
     alone = [shard.fragment(f"SELECT * FROM pairs WHERE {each}").sql for each in (f"a IN ({listed})", divided)]
     guarded = shard.fragment(f"SELECT * FROM pairs WHERE a IN ({listed}) AND {divided}").sql
     assert "CASE" in guarded

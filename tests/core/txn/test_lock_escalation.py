@@ -14,7 +14,8 @@ from tests.core.txn.fakes import execute, new_id
 from tests.core.txn.sql_shard import SqlShard
 from tests.sim.checks.lock_tree import holds
 
-TXN, YOUNG = new_id(5), new_id(9)
+TXN = new_id(5)
+YOUNG = new_id(9)
 LIMIT = 6
 TABLE: Resource = (2, b"")
 
@@ -62,7 +63,8 @@ def test_escalation_does_not_affect_other_tables() -> None:
 @pytest.mark.fuzz
 @pytest.mark.parametrize("offset", range(40))
 def test_all_requested_locks_are_covered_within_the_limit(seed: int, offset: int) -> None:
-    rng, held = random.Random(seed + offset), dict[Resource, int]()
+    rng = random.Random(seed + offset)
+    held = dict[Resource, int]()
     for _ in range(12):
         request: dict[Resource, int] = {}
         for _ in range(rng.randint(1, 5)):

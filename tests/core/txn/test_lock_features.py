@@ -32,7 +32,8 @@ from txstore.protocol import ids
 from txstore.protocol.classifier import DDL
 from txstore.protocol.requests import Statement
 
-FIRST, SECOND = new_id(5), new_id(9)
+FIRST = new_id(5)
+SECOND = new_id(9)
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,9 @@ ROW = "a = {} AND b = {} AND c = '{}'"
 IN_1_1_X, IN_1_1_Z, IN_1_2_X, IN_2_1_X = (
     ROW.format(*key) for key in ((1, 1, "x"), (1, 1, "z"), (1, 2, "x"), (2, 1, "x"))
 )
-READ, SET, DELETE = "SELECT d FROM lines WHERE ", "UPDATE lines SET d = 1 WHERE ", "DELETE FROM lines WHERE "
+READ = "SELECT d FROM lines WHERE "
+SET = "UPDATE lines SET d = 1 WHERE "
+DELETE = "DELETE FROM lines WHERE "
 PUT_1_1_Z, PUT_1_2_Z, PUT_1_4_Z, PUT_2_1_Z, PUT_3_1_Z = (
     f"INSERT INTO lines VALUES ({a}, {b}, 'z', 0)" for a, b in ((1, 1), (1, 2), (1, 4), (2, 1), (3, 1))
 )

@@ -10,7 +10,9 @@ from tests.core.txn.fake_gateway import FakeGateway
 from tests.core.txn.fakes import ShardReplica, execute, new_id, row, update
 from txstore.protocol import ids
 
-FIRST, SECOND, THIRD = new_id(1), new_id(2), new_id(3)
+FIRST = new_id(1)
+SECOND = new_id(2)
+THIRD = new_id(3)
 LATER = 1 << 40
 
 

@@ -39,7 +39,9 @@ from tests.core.txn.fakes import (
 )
 from txstore.protocol import ids
 
-TXN, OLDER, OTHER = new_id(5, "c1"), new_id(1, "c1"), new_id(9, "c1")
+TXN = new_id(5, "c1")
+OLDER = new_id(1, "c1")
+OTHER = new_id(9, "c1")
 step = partial(step_of, TXN)
 
 # -- at the shard

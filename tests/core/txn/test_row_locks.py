@@ -14,7 +14,9 @@ from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, new_id, one_shard, 
 from tests.core.txn.shard_cases import point
 from txstore.protocol import ids
 
-FIRST, SECOND, THIRD = new_id(1, "c1"), new_id(2, "c1"), new_id(3, "c1")
+FIRST = new_id(1, "c1")
+SECOND = new_id(2, "c1")
+THIRD = new_id(3, "c1")
 ACCOUNTS = SPARE_ROWS * 2
 
 
@@ -26,7 +28,8 @@ def lock(wait: int, mode: str = "X", limit: int = -1, expect_rows: int = -1, abo
     sql = "SELECT balance, id FROM t2_1 WHERE balance > ?1 ORDER BY id"
     params: list[Any] = [above]
     if limit >= 0:
-        sql, params = f"{sql} LIMIT ?2 OFFSET ?3", [above, limit, 0]
+        sql = f"{sql} LIMIT ?2 OFFSET ?3"
+        params = [above, limit, 0]
     rows = RowLocks(mode, wait, 1, limit)
     return Fragment(0, sql, params, [(2, 1)], [Lock(2, b"", shared[wait])], False, expect_rows=expect_rows, rows=rows)
 

@@ -293,7 +293,8 @@ def test_c15_a_younger_one_that_holds_locks_and_waits_for_more_is_wounded_at_onc
     shard = ShardReplica()
     shard.receive(execute(OLD, select(2)))
     moved = update(1, 1)
-    moved.sql, moved.params = "UPDATE t2_1 SET balance = balance + ?2 WHERE id IN (?1, 2)", [1, 1]
+    moved.sql = "UPDATE t2_1 SET balance = balance + ?2 WHERE id IN (?1, 2)"
+    moved.params = [1, 1]
     shard.receive(execute(YOUNG, moved))
     assert shard.locks.is_waiting(YOUNG)
     shard.receive(execute(TXN, update(1, 1)))

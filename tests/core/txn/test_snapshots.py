@@ -24,7 +24,8 @@ from nodes.workers.tasks import decode_rows
 from tests.core.txn.fakes import GATEWAY_NODE, ShardReplica, execute, new_id, one_shard, select, update
 from tests.storage.bank import ACCOUNTS
 
-TXN, NEXT = new_id(2), new_id(3)
+TXN = new_id(2)
+NEXT = new_id(3)
 
 
 def send_read(shard: ShardReplica, ts: int, *fragments: Fragment, number: int = 1, timeout_ms: int = 10_000) -> None:
@@ -231,7 +232,8 @@ def test_o13_a_new_leader_also_refuses_a_pruned_snapshot() -> None:
 
 
 def test_a_repeated_message_does_not_restart_a_long_read() -> None:
-    shard, scan = ShardReplica(), msgspec.structs.replace(select(1), point=False)
+    shard = ShardReplica()
+    scan = msgspec.structs.replace(select(1), point=False)
     shard.host.is_slow = True
     for _ in range(3):
         read(shard, 50, scan)

@@ -21,7 +21,9 @@ class ShardPair:
 
     def __init__(self, rng: random.Random) -> None:
         table = draw_table(rng, "drawn", 1)
-        self.rng, self.generator, self.ts = rng, SqlGenerator(rng, [table]), 10
+        self.rng = rng
+        self.generator = SqlGenerator(rng, [table])
+        self.ts = 10
         (rows,) = self.generator.rows()
         self.shards = [SqlShard(table.sql, rows.sql) for _ in range(2)]
 
@@ -45,14 +47,17 @@ class ShardPair:
                 shard.host.answer_confirm()
 
     def transaction(self, txn: bytes) -> None:
-        keep, incarnation, saved = 0, 0, [0]
+        keep = 0
+        incarnation = 0
+        saved = [0]
         count = self.rng.randint(2, 12)
         for number in range(1, count):
             fragments = [self.shards[0].fragment(statement.sql) for statement in self.generator.transaction()]
             (reply,) = self.send(
                 step_of(txn, number, *fragments, keep=keep, incarnation=incarnation, saved=tuple(saved))
             )
-            keep, incarnation = number if reply.error is None else keep, reply.incarnation
+            keep = number if reply.error is None else keep
+            incarnation = reply.incarnation
             if self.rng.random() < 0.3:
                 saved.append(keep)
             elif self.rng.random() < 0.2:
@@ -63,7 +68,8 @@ class ShardPair:
 
     def end(self, txn: bytes, commit: bool) -> None:
         """Replicas are compared at closed timestamps, whether or not they have applied the end."""
-        closed, digest = self.ts, self.digest(self.ts)
+        closed = self.ts
+        digest = self.digest(self.ts)
         self.ts += 1
         self.send(Outcome(txn, commit, self.ts if commit else 0, "c1"))
         while self.shards[0].machine.state.spilled:
@@ -72,7 +78,8 @@ class ShardPair:
         assert self.digest(closed) == digest
 
     def digest(self, ts: int) -> Any:
-        shard, table = self.shards[0], self.shards[0].table_def
+        shard = self.shards[0]
+        table = self.shards[0].table_def
         shard.machine.flush()
         keys = [table.columns[at].name for at in table.primary_key]
         return shard.engine.digest([TableRange(table.id, table.physical, [], keys, [])], ts)

@@ -16,7 +16,8 @@ from tests.core.txn.fakes import (
     update,
 )
 
-OLD, YOUNG = new_id(1), new_id(3)
+OLD = new_id(1)
+YOUNG = new_id(3)
 
 
 def traced(replica: ShardReplica | CoordinatorReplica, txn: bytes) -> list[tuple[str, object]]:

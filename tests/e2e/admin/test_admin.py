@@ -138,7 +138,8 @@ def test_every_page_fits_its_window_has_content_and_loads_nothing_from_other_hos
 @pytest.mark.long
 def test_databases_appear_on_the_transaction_page_and_the_in_doubt_page(window: Window, client: Cluster) -> None:
     """Imitates a program whose database `billing` died after the decision. Recent decisions are not listed."""
-    prepared_us, now = time.time_ns() // 1_000, datetime.now(UTC)
+    prepared_us = time.time_ns() // 1_000
+    now = datetime.now(UTC)
     client.execute(library_sql.DECISION_CREATE)
     insert = "INSERT INTO txstore_decisions VALUES ($1, $2, '7/5', $3, $4, $5, $6)"
     parts = [(str(uuid4()), 1, "billing", 80), (str(uuid4()), 0, "billing", 50), (str(uuid4()), 0, "default", -600)]

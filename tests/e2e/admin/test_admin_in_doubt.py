@@ -24,7 +24,9 @@ from txstore.protocol.requests import ABORTED, COMMITTED, IN_DOUBT, TxnSummary
 
 pytestmark = pytest.mark.alone  # the second write must begin within the second for which the gateway keeps a timestamp
 
-NODES, SHARDS, REPLICAS = 5, 5, 3
+NODES = 5
+SHARDS = 5
+REPLICAS = 3
 PLACEMENT = initial_placement(NODES, SHARDS, REPLICAS)
 STOPPED = PLACEMENT["c1"][:2]  # two of three, so c1 cannot decide
 PAGE = "/admin/in-doubt/"

@@ -30,7 +30,8 @@ MOUSE_ONLY = """() => [...document.querySelectorAll(
 
 @pytest.fixture(scope="module")
 def web(local_cluster: LocalCluster) -> Iterator[WebServer]:
-    server, load = WebServer(local_cluster), Load(local_cluster, threads=1)
+    server = WebServer(local_cluster)
+    load = Load(local_cluster, threads=1)
     with local_cluster.client() as client:
         open_bank(client)
     server.prepare()
@@ -70,7 +71,9 @@ def tab_to(page: Page, selector: str, key: str = "Tab") -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("window", [(1440, "light"), (390, "dark")], indirect=True, ids=str)
 def test_every_page_fits_the_window_and_all_its_controls_take_the_focus_visibly(window: Window) -> None:
-    page, paths, problems = window.page, menu(window.page), {}
+    page = window.page
+    paths = menu(window.page)
+    problems = {}
     assert len(paths) >= 15
     for path in [*paths, *SUBPAGES]:
         window.open(path)
@@ -91,7 +94,8 @@ def test_every_page_fits_the_window_and_all_its_controls_take_the_focus_visibly(
 @pytest.mark.long
 @pytest.mark.parametrize("window", [(1440, "light"), (390, "dark")], indirect=True, ids=str)
 def test_the_keyboard_reaches_every_entry_of_the_menu(window: Window) -> None:
-    page, paths = window.page, menu(window.page)
+    page = window.page
+    paths = menu(window.page)
     if window.width < 1000:
         tab_to(page, "[aria-label='Show or hide the menu']")
         page.keyboard.press("Enter")
@@ -130,14 +134,16 @@ def test_nodes_show_their_load_and_a_click_on_a_chart_opens_that_minute(window: 
 
 @pytest.mark.long
 def test_a_balance_changed_by_hand_leads_from_the_verdict_to_its_transaction(window: Window, client) -> None:
-    page, manual_sql = window.page, "UPDATE accounts SET balance = balance + 500 WHERE id = 3"
+    page = window.page
+    manual_sql = "UPDATE accounts SET balance = balance + 500 WHERE id = 3"
     window.open(f"{INVARIANTS}add/")
     page.fill("#id_name", "total-balance")
     page.fill("#id_query", "SELECT sum(balance) FROM accounts")
     page.fill("#id_expected", str(ACCOUNTS * 1_000_000))
     page.click("[name=_save]")
     page.wait_for_url(f"**{INVARIANTS}")
-    culprit, began = client.execute_many([(manual_sql, [])]).id, time.monotonic()
+    culprit = client.execute_many([(manual_sql, [])]).id
+    began = time.monotonic()
     window.open("/admin/cluster/")
     page.get_by_role("link", name="Open Invariants").click()
     eventually(lambda: culprit in page.request.get(INVARIANTS).text(), "the transaction was not named")

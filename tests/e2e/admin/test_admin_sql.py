@@ -81,7 +81,8 @@ def test_good_news_expires_when_the_web_server_hangs(window: Window) -> None:
 
 @pytest.mark.long
 def test_the_banner_follows_the_nodes_and_connections_need_no_majority(window: Window, server: SqlServer) -> None:
-    page, banner = window.page, window.page.locator("#availability")
+    page = window.page
+    banner = window.page.locator("#availability")
     with closing(server.connect(application_name="shop")) as holder, closing(server.connect(application_name="psql")):
         holder.execute("BEGIN; DELETE FROM shop_model1 WHERE id = 1")
         window.open("/admin/connections/")

@@ -36,7 +36,8 @@ class AnalyticsTestbed:
 
     @contextmanager
     def spawn(self, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-        command, pipe = [sys.executable, *arguments], subprocess.PIPE
+        command = [sys.executable, *arguments]
+        pipe = subprocess.PIPE
         with subprocess.Popen(command, cwd=ROOT, env=self._environment, stdout=pipe, stderr=pipe, text=True) as program:
             try:
                 yield program
@@ -67,7 +68,8 @@ def testbed(local_cluster: LocalCluster, client: Cluster) -> Iterator[AnalyticsT
 @pytest.fixture
 def job(client: Cluster) -> Iterator[str]:
     """Creates a job with a task for s1, which no caller sends."""
-    id, ts = uuid4().hex, client.query("SELECT count(*) FROM numbers").session_token
+    id = uuid4().hex
+    ts = client.query("SELECT count(*) FROM numbers").session_token
     definition = table.JobSpec(
         "SELECT id, '' FROM numbers WHERE id < 9", [], "tests.e2e.data.map_functions.refuse", "operator.add", ts
     )

@@ -86,7 +86,8 @@ def start_archiver(start: Start, nodes: LocalCluster, archive: Archive) -> subpr
 
 def commit_and_wait(client: Cluster, archive: Archive, sql: str) -> None:
     """Returns once the commit can be restored."""
-    ts, timeline = client.execute_many([(sql, [])]).commit_ts, Timeline(archive, dump.cluster_id(client))
+    ts = client.execute_many([(sql, [])]).commit_ts
+    timeline = Timeline(archive, dump.cluster_id(client))
     eventually(lambda: any(each.last >= ts for each in timeline.inventory().ranges()), f"the archive has {sql}")
 
 
@@ -123,7 +124,8 @@ def test_folders_that_are_not_shared_each_get_a_complete_archive(
 def test_an_encrypted_archive_in_s3_outlasts_its_cluster(
     client: Cluster, bucket: str, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    archive, fill = Archive(bucket, KEY), "INSERT INTO notes SELECT repeat('secret', 99) FROM generate_series(1, 3000)"
+    archive = Archive(bucket, KEY)
+    fill = "INSERT INTO notes SELECT repeat('secret', 99) FROM generate_series(1, 3000)"
     with running_cluster(tmp_path / "lost", shards=2) as lost, lost.client() as source:
         first = start_archiver(start, lost, archive)
         commit_and_wait(source, archive, "CREATE TABLE notes (body text)")

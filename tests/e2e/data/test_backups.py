@@ -204,7 +204,8 @@ def test_every_table_comes_back_under_a_new_name_with_or_without_its_original(
     run(source, *SCHEMA, "CREATE TABLE index (index serial UNIQUE, name int DEFAULT nextval('unused'), \"on\" int)")
     log.extend()
     tables = [each for each in schema.user_definitions(source.definitions()) if each.kind == schema.TABLE]
-    rows, before = {each.id: rows_of(source, each.sql_name) for each in tables}, schema_of(source)
+    rows = {each.id: rows_of(source, each.sql_name) for each in tables}
+    before = schema_of(source)
     for has_original in (True, False):
         for each in tables:
             restore_from(source, archive, Target(table=each.name), f"Copy's {each.id}")
@@ -247,12 +248,14 @@ def test_rows_that_not_valid_has_spared_are_restored(source: Cluster, archive: A
 def test_all_databases_are_restored_or_one_that_was_dropped(
     source: Cluster, archive: Archive, command: Callable[..., str]
 ) -> None:
-    table, insert = "CREATE TABLE s.t (id serial PRIMARY KEY, v text UNIQUE)", "INSERT INTO s.t (v) VALUES"
+    table = "CREATE TABLE s.t (id serial PRIMARY KEY, v text UNIQUE)"
+    insert = "INSERT INTO s.t (v) VALUES"
     run(source, "CREATE DATABASE shop", "ALTER DATABASE shop SET search_path = s, 'A'")
     run(source.in_database("shop"), "CREATE SCHEMA s", table, f"{insert} ('a')", "GRANT SELECT ON s.t TO PUBLIC")
     _, log = start_log(source, archive)
     run(source, "CREATE DATABASE gone TEMPLATE shop", "ALTER DATABASE shop RENAME TO sold")
-    sold, gone = source.in_database("sold"), source.in_database("gone")
+    sold = source.in_database("sold")
+    gone = source.in_database("gone")
     run(gone, f"{insert} ('b')", "DROP SCHEMA public")
     before = state_of(sold), state_of(gone)
     drop = run(source, "DROP DATABASE gone")
@@ -316,9 +319,11 @@ def test_random_points_have_their_recorded_states(
     source: Cluster, archive: Archive, seed: int, steps: int, points: int
 ) -> None:
     """A second writer plays a former archiver, which wakes up from time to time."""
-    rng, states = random.Random(seed), {}
+    rng = random.Random(seed)
+    states = {}
     timeline, log = start_log(source, archive)
-    former, recorded = LogWriter(lambda: source, timeline, "former"), rng.sample(range(steps), points)
+    former = LogWriter(lambda: source, timeline, "former")
+    recorded = rng.sample(range(steps), points)
     for step in range(steps):
         state = state_of(source) if step in recorded else None
         reply = _random_commit(source, rng)
@@ -334,7 +339,8 @@ def test_random_points_have_their_recorded_states(
 
 def _random_commit(cluster: Cluster, rng: random.Random) -> Any:
     while True:
-        (t, u), (c, d) = rng.sample("xyz", 2), rng.sample("abc", 2)
+        (t, u) = rng.sample("xyz", 2)
+        (c, d) = rng.sample("abc", 2)
         sql = rng.choice(rng.choice((RANDOM_WRITES, RANDOM_CHANGES))).format(t=t, u=u, c=c, d=d, n=rng.randrange(30))
         with suppress(BadRequest, ConstraintViolation, NotSupported):
             if (reply := run(cluster, sql)).commit_ts:
@@ -483,7 +489,8 @@ def test_a_large_transaction_is_archived_only_at_its_commit(source: Cluster, arc
 def test_the_log_has_no_gap_across_splits(archive: Archive, tmp_path: Path) -> None:
     with running_cluster(tmp_path / "home", nodes=1, shards=1, replicas=1) as cluster, cluster.client() as client:
         run(client, "CREATE TABLE t (id int PRIMARY KEY, n int)", "INSERT INTO t SELECT generate_series(1, 3000), 0")
-        (_, log), replies = start_log(client, archive), []
+        (_, log) = start_log(client, archive)
+        replies = []
         for shard in ("s1", "s2"):
             replies += [run(client, f"UPDATE t SET n = n + 1 WHERE {each}") for each in ("id = 1", "true")]
             cluster.split(shard)

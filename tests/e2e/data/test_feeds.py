@@ -62,7 +62,8 @@ def write(cluster: Cluster, sql: str, *params: Any) -> int:
 
 
 def replayed(cluster: Cluster, table: str, after: int, until: int, limit: int = 1_000) -> Replay:
-    replay, pages = Replay("id"), cluster.follow(table, after, limit)
+    replay = Replay("id")
+    pages = cluster.follow(table, after, limit)
     while replay.resolved < until:
         replay.add(next(pages))
     return replay
@@ -90,7 +91,10 @@ def test_the_feed_gives_the_table_at_every_commit_while_nodes_are_killed(tmp_pat
     rng = Random(seed)
     topology = {"shards": 3, "restart_s": None}
     with running_cluster(tmp_path, **topology) as nodes, nodes.client() as cluster, ThreadPoolExecutor(3) as threads:
-        (table, start), commits, replay, is_done = create(cluster), list[int](), Replay("id"), threading.Event()
+        (table, start) = create(cluster)
+        commits = list[int]()
+        replay = Replay("id")
+        is_done = threading.Event()
         put = [f"DELETE FROM {table} WHERE id = $1", f"INSERT INTO {table} VALUES ($1, 0)"]
 
         def change() -> None:
@@ -210,7 +214,8 @@ def test_a_wrong_position_is_refused(cluster: Cluster, after: str) -> None:
 
 
 def test_asyncio_follows_too(server: SqlServer, cluster: Cluster) -> None:
-    (table, _), data_dir = create(cluster), DataDir(server.cluster.directory)
+    (table, _) = create(cluster)
+    data_dir = DataDir(server.cluster.directory)
 
     async def first_change() -> Any:
         async with aio.AsyncCluster.connect(
@@ -242,16 +247,19 @@ class Stream:
         return fields.get("event", "message"), json.loads(fields["data"])
 
     def ids(self, until: int) -> list[int]:
-        found, resolved = [], 0
+        found = []
+        resolved = 0
         while resolved < until:
             _, page = self.event()
-            found, resolved = found + [each["after"]["id"] for each in page["changes"]], int(page["resolved"])
+            found = found + [each["after"]["id"] for each in page["changes"]]
+            resolved = int(page["resolved"])
         return found
 
 
 @pytest.mark.long
 def test_streams_that_begin_at_any_time_get_each_change_once(server: SqlServer, cluster: Cluster) -> None:
-    (table, start), streams = create(cluster), list[Stream]()
+    (table, start) = create(cluster)
+    streams = list[Stream]()
     for id in range(40):
         streams.append(Stream(server, f"{table}?after={start}&limit={id + 1}"))
         write(cluster, f"INSERT INTO {table} VALUES ($1)", id)
@@ -304,7 +312,9 @@ def feed_process(*command: str) -> Iterator[subprocess.Popen[str]]:
 def test_a_webhook_gets_every_change_although_it_fails_and_the_feed_is_killed(
     server: SqlServer, cluster: Cluster
 ) -> None:
-    (table, start), accepted, deliveries = create(cluster), list[int](), list[bytes]()
+    (table, start) = create(cluster)
+    accepted = list[int]()
+    deliveries = list[bytes]()
 
     class Receiver(BaseHTTPRequestHandler):
         def do_POST(self) -> None:

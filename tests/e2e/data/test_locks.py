@@ -30,7 +30,8 @@ from txstore.server import store
 from txstore.server.config.data_dir import DataDir
 from txstore.transactions import current_transaction, transactional
 
-ADD, COUNT = "UPDATE counters SET n = n + 1", "SELECT n FROM counters"
+ADD = "UPDATE counters SET n = n + 1"
+COUNT = "SELECT n FROM counters"
 REVOKE = "DELETE FROM txstore_locks WHERE name = $1"
 
 
@@ -78,7 +79,8 @@ def test_the_examples_of_the_guides_run(server: SqlServer, cluster: Cluster) -> 
 def test_waiters_get_the_lock_in_order_and_shared_ones_together(cluster: Cluster, monkeypatch) -> None:
     for name in ("WAITER_TTL_S", "WITHDRAW_TIMEOUT_S"):  # a slow waiter would lose its place
         monkeypatch.setattr(f"txstore.protocol.leases.{name}", TIMEOUT_S)
-    order, barrier = [], threading.Barrier(2, timeout=TIMEOUT_S)
+    order = []
+    barrier = threading.Barrier(2, timeout=TIMEOUT_S)
 
     def hold(name: str, is_shared: bool) -> None:
         with cluster.lock("fair", shared=is_shared, timeout=TIMEOUT_S) as lock:
@@ -116,7 +118,8 @@ def test_a_lease_is_renewed_and_its_loss_is_reported(cluster: Cluster) -> None:
 def test_a_lease_ends_without_a_successor_and_belongs_to_its_user(server: SqlServer, cluster: Cluster) -> None:
     with server.connect() as session:
         session.execute("CREATE USER bob IN ROLE writers")
-    alice, bob = cluster.on_behalf_of(1), cluster.on_behalf_of(2)
+    alice = cluster.on_behalf_of(1)
+    bob = cluster.on_behalf_of(2)
     lease = alice.take_lease("owned", 600).id
     assert not bob.release_lease(lease)
     with pytest.raises(LockLost):
@@ -190,7 +193,8 @@ def test_a_locked_view_fences_its_transaction_and_answers_409(cluster: Cluster) 
 
 
 def test_rest_fences_both_kinds_of_transactions(server: SqlServer, cluster: Cluster) -> None:
-    lease, add = call_api(server, "POST", "locks", name="rest").body["id"], [{"sql": ADD}]
+    lease = call_api(server, "POST", "locks", name="rest").body["id"]
+    add = [{"sql": ADD}]
     assert call_api(server, "POST", "locks", name="rest", wait_ms=20).body["code"] == "lock_not_available"
     assert len(call_api(server, "POST", "transactions", statements=add, fence=lease).body["results"]) == 1
     txn = call_api(server, "POST", "transactions", mode="interactive").body["id"]
@@ -204,7 +208,8 @@ def test_rest_fences_both_kinds_of_transactions(server: SqlServer, cluster: Clus
 
 def test_every_later_call_learns_which_lost_lock_has_ended_the_transaction(server: SqlServer, cluster: Cluster) -> None:
     """The node repeats the error of the first commit, whatever fence a later call has."""
-    held, lost = cluster.take_lease("still held", 600).id, cluster.take_lease("given up", 600).id
+    held = cluster.take_lease("still held", 600).id
+    lost = cluster.take_lease("given up", 600).id
     assert cluster.release_lease(lost)
     txn = f"transactions/{call_api(server, 'POST', 'transactions', mode='interactive').body['id']}"
     responses = [call_api(server, "POST", f"{txn}/commit", **body) for body in ({"fence": lost}, {}, {"fence": held})]

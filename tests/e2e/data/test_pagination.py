@@ -90,7 +90,8 @@ def pages(client: Cluster, sql: str, page_rows: int = 30) -> list[list[str]]:
 
 @pytest.mark.parametrize("sql", [*SORTED, *UNSORTED, *IN_ONE_PAGE])
 def test_the_pages_add_up_to_the_result(client: Cluster, sql: str) -> None:
-    found, arrange = pages(client, sql), sorted if sql in UNSORTED else list
+    found = pages(client, sql)
+    arrange = sorted if sql in UNSORTED else list
     assert arrange(row for page in found for row in page) == arrange(map(repr, client.query(sql)))
     assert (len(found) == 1) == (sql in IN_ONE_PAGE)
 

@@ -258,7 +258,8 @@ def a_block_in_a_deadlock_raises() -> None:
 
     from txstore.atomic import distributed_atomic
 
-    has_begun, younger_locked = threading.Event(), threading.Event()
+    has_begun = threading.Event()
+    younger_locked = threading.Event()
 
     def older() -> None:
         try:
@@ -317,7 +318,8 @@ def a_snapshot_shows_each_move_in_all_databases_or_in_none() -> None:
     from txstore.atomic import distributed_snapshot
 
     visible = distributed_snapshot(using=BOTH)(total)
-    expected, stopping = visible(), threading.Event()
+    expected = visible()
+    stopping = threading.Event()
     with ThreadPoolExecutor(4) as pool:
         moving = [pool.submit(run_transfers, number, stopping) for number in range(4)]
         try:

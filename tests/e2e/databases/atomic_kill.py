@@ -24,9 +24,17 @@ from tests.support.atomic_worker import ACCOUNTS, BALANCE, DATABASES, STEPS, WIT
 from tests.support.cluster import NotReady, keep_on_failure, running_cluster
 
 ROUNDS = 25
-KILLS, SERVER_KILLS = 40, 2  # kills of programs and of each server per round; 1,000 and 100 in total
-PROCESSES, CRASH_RATE, STALL_RATE = 12, 0.05, 0.01  # the number of processes, and the probabilities per step
-QUIET_S, DOWN_S, ROUND_MAX_S = 1.0, 0.5, 120.0  # the longest time between kills, of an outage, and of a round
+# kills of programs and of each server per round; 1,000 and 100 in total
+KILLS = 40
+SERVER_KILLS = 2
+# the number of processes, and the probabilities per step
+PROCESSES = 12
+CRASH_RATE = 0.05
+STALL_RATE = 0.01
+# the longest time between kills, of an outage, and of a round
+QUIET_S = 1.0
+DOWN_S = 0.5
+ROUND_MAX_S = 120.0
 RESOLVE_S = 10.0
 
 
@@ -102,7 +110,8 @@ def run_round(
 
 def run(directory: Path, rounds: int, seed: int, kills: int = KILLS, server_kills: int = SERVER_KILLS) -> int:
     """Returns the exit status. Each round kills `kills` programs, and each server `server_kills` times."""
-    tally, slowest_s = Tally(), 0.0
+    tally = Tally()
+    slowest_s = 0.0
     directory.mkdir(parents=True, exist_ok=True)
     log = (directory / "programs.log").open("w")
     with log, running_cluster(directory / "cluster") as cluster, AtomicTestbed(cluster, log=log) as testbed:

@@ -24,7 +24,8 @@ class AtomicTestbed:
     log to `log`, or else to this process's standard error."""
 
     def __init__(self, cluster: LocalCluster, *, bare: bool = False, log: IO[str] | None = None) -> None:
-        self.cluster, self.log = cluster, log
+        self.cluster = cluster
+        self.log = log
         self.servers = {
             alias: PostgresServer("max_prepared_transactions=64", "shared_buffers=16MB") for alias in DATABASES
         }

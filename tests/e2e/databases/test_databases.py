@@ -116,7 +116,8 @@ def test_many_transfers_at_once_keep_the_sum_whatever_their_order(testbed: Datab
 def test_a_request_with_a_key_happens_once_and_a_repeat_gets_the_first_outcome(
     testbed: DatabaseTestbed, alice: ApiClient, others: list[dict[str, object]]
 ) -> None:
-    key, before = str(uuid4()), testbed.balance("billing", 4)
+    key = str(uuid4())
+    before = testbed.balance("billing", 4)
     response = [send(alice, *others, add(-1, 4, "billing"), key=key) for _ in range(3)]
     assert [(each.status, each.body.get("repeated", False)) for each in response] == [
         (200, False),
@@ -132,7 +133,8 @@ def test_a_request_with_a_key_happens_once_and_a_repeat_gets_the_first_outcome(
 
 
 def test_a_repeat_returns_json_that_python_cannot_decode(alice: ApiClient) -> None:
-    key, sql = str(uuid4()), """SELECT '[1e999, "\\ud800"]'::json"""
+    key = str(uuid4())
+    sql = """SELECT '[1e999, "\\ud800"]'::json"""
     response = [send(alice, {"database": "billing", "sql": sql}, key=key) for _ in range(2)]
     assert [each.status for each in response] == [200, 200], response
     assert response[0].body["results"] == response[1].body["results"]
@@ -142,7 +144,8 @@ def test_only_one_of_several_concurrent_requests_with_the_same_key_happens(
     testbed: DatabaseTestbed, alice: ApiClient
 ) -> None:
     for _ in range(5):
-        key, before = str(uuid4()), testbed.balance("billing", 5)
+        key = str(uuid4())
+        before = testbed.balance("billing", 5)
         with ThreadPoolExecutor(4) as threads:
             response = list(threads.map(lambda _, key=key: send(alice, add(-1, 5, "billing"), key=key), range(4)))
         assert [each.status for each in response] == [200] * 4, response
@@ -153,7 +156,8 @@ def test_only_one_of_several_concurrent_requests_with_the_same_key_happens(
 
 
 def test_under_a_fenced_key_nothing_happens(testbed: DatabaseTestbed, alice: ApiClient) -> None:
-    key, before = str(uuid4()), testbed.balance("billing", 6)
+    key = str(uuid4())
+    before = testbed.balance("billing", 6)
     assert alice.fence(key).body["state"] == "aborted"
     check_problem(send(alice, add(-1, 6, "billing"), key=key), 409, "aborted")
     assert testbed.balance("billing", 6) == before
@@ -172,7 +176,8 @@ def test_a_forbidden_database_looks_like_a_missing_one(testbed: DatabaseTestbed)
 
 
 def test_a_reader_can_only_read(testbed: DatabaseTestbed) -> None:
-    rita, read = testbed.apis["rita"], {"database": "billing", "sql": "SELECT balance FROM accounts WHERE id = 8"}
+    rita = testbed.apis["rita"]
+    read = {"database": "billing", "sql": "SELECT balance FROM accounts WHERE id = 8"}
     response = send(rita, read, {"sql": "SELECT balance FROM accounts WHERE id = 8"})
     assert [each["rows"] for each in response.body["results"]] == [[[100]], [[100]]], response
     key = str(uuid4())

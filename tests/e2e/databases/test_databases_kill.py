@@ -19,7 +19,8 @@ from tests.support.web import WebServer
 
 pytestmark = pytest.mark.long
 
-CALLERS, KILLS = 6, 3
+CALLERS = 6
+KILLS = 3
 BALANCE = 100  # of each account
 
 
@@ -37,7 +38,8 @@ def testbed(local_cluster: LocalCluster) -> Iterator[DatabaseTestbed]:
 
 def transfer(testbed: DatabaseTestbed, account: int) -> int:
     """Retries with one key until the outcome is known. Returns the amount moved, or 0 if recovery aborted it."""
-    key, until = str(uuid4()), time.monotonic() + TIMEOUT_S
+    key = str(uuid4())
+    until = time.monotonic() + TIMEOUT_S
     while time.monotonic() < until:
         try:
             response = send(testbed.apis["alice"], add(-1, account, "billing"), add(1, account, "shipping"), key=key)

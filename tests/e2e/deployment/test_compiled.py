@@ -23,7 +23,8 @@ CORES = ["tests/core", "tests/contract", "tests/wire"]
 
 def run(*arguments: str, root: Path = ROOT, **variables: str) -> subprocess.CompletedProcess[str]:
     """Runs a separate Python process, as a node is."""
-    command, environment = [sys.executable, *arguments], {**os.environ, **variables}
+    command = [sys.executable, *arguments]
+    environment = {**os.environ, **variables}
     return subprocess.run(command, cwd=root, env=environment, capture_output=True, text=True)
 
 

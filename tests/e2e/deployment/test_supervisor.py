@@ -103,7 +103,8 @@ def supervise() -> Iterator[Callable[..., subprocess.Popen[str]]]:
 
 def test_a_program_that_was_killed_starts_again(supervise, tmp_path):
     supervise(program(tmp_path, "a", WAITS, restart_s=0.2), program(tmp_path, "b", WAITS))
-    a, b = pid_in(tmp_path / "a"), pid_in(tmp_path / "b")
+    a = pid_in(tmp_path / "a")
+    b = pid_in(tmp_path / "b")
     died_at = time.monotonic()
     os.kill(a, signal.SIGKILL)
     eventually(lambda: pid_in(tmp_path / "a") != a)
@@ -250,7 +251,8 @@ def test_a_long_log_is_cut_and_its_last_part_kept(supervise, tmp_path):
 def test_on_a_full_disk_a_program_restarts_when_there_is_room(supervise, tmp_path):
     with mounted(tmp_path / "disk", "4m") as disk:
         up = supervise(program(disk, "a", WAITS, restart_s=1.0), program(disk, "b", WAITS))
-        a, b = pid_in(disk / "a"), pid_in(disk / "b")
+        a = pid_in(disk / "a")
+        b = pid_in(disk / "b")
         with filled(disk, is_greedy=True):
             os.kill(a, signal.SIGKILL)
             assert "a was ended by SIGKILL" in up.stdout.readline()

@@ -37,7 +37,8 @@ Servers = tuple[DataDir, HttpsServer, SqlServer]
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
     with running_cluster(tmp_path_factory.mktemp("tls"), nodes=1, shards=1, replicas=1) as cluster:
-        data_dir, web = DataDir(cluster.directory), HttpsServer(cluster)
+        data_dir = DataDir(cluster.directory)
+        web = HttpsServer(cluster)
         port = int(cluster.addresses[1].rpartition(":")[2])
         data_dir.host_file.write_text(json.dumps({"node": 1, "address": HOST, "node_port": port}))
         with SqlServer(cluster) as sql:

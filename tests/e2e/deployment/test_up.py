@@ -156,7 +156,8 @@ def test_up_restarts_nodes_and_runs_again(data_dir, start):
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: node_pid(data_dir, 2) not in (0, killed))
     # The check fails if it runs while the node is down. Otherwise it notices the new boot.
-    log, noticed = data_dir.log_file("worker"), r"node_answers n2: ok -> (fail|warn(?=: n2 restarted \(boot 2\)))"
+    log = data_dir.log_file("worker")
+    noticed = r"node_answers n2: ok -> (fail|warn(?=: n2 restarted \(boot 2\)))"
     eventually(lambda: re.search(noticed + r".*node_answers n2: \1 -> ok: n2 answers", log.read_text(), re.DOTALL))
     assert first.end(signal.SIGINT) == 0
     assert first.pids() == []

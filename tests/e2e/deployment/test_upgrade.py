@@ -55,7 +55,9 @@ def running(data_dir: DataDir, stop_signal: signal.Signals) -> Iterator[ApiClien
 
 @pytest.mark.long
 def test_up_keeps_rows_keys_and_tokens_after_a_crash(tmp_path: Path) -> None:
-    data_dir, key, everything = DataDir(tmp_path / "cluster"), str(uuid4()), "SELECT * FROM accounts ORDER BY id"
+    data_dir = DataDir(tmp_path / "cluster")
+    key = str(uuid4())
+    everything = "SELECT * FROM accounts ORDER BY id"
     with running(data_dir, signal.SIGKILL) as old:
         with Cluster.connect(",".join(data_dir.node_addresses()), secret=data_dir.cluster_secret_file) as client:
             bank.create(client, data_dir.topology().shards)

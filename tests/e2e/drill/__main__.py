@@ -18,7 +18,8 @@ from tests.e2e.drill.testbed import DrillTestbed, running
 from tests.support.cluster import keep_on_failure
 
 LIMITS_S = {"alert": 15, "baseline": 60}
-RECOVERY_S, PAUSE_S = 360, 20
+RECOVERY_S = 360
+PAUSE_S = 20
 MINUTES = """import json, time
 from monitoring.history import store
 now = int(time.time()) // 60
@@ -36,12 +37,16 @@ def steady(testbed: DrillTestbed, minutes: int) -> bool:
 
 def inject(testbed: DrillTestbed, fault: DrillFault, table: Table) -> bool:
     """Causes a fault, adds its row to the table, and returns whether it was reported in time and with its cause."""
-    existing, reports, diagnosis = testbed.anomalies(), dict[tuple[str, str], float](), ""
+    existing = testbed.anomalies()
+    reports = dict[tuple[str, str], float]()
+    diagnosis = ""
     with fault.cause(testbed) as pattern:
         began = time.monotonic()
         while not diagnosis and time.monotonic() - began < LIMITS_S["baseline"]:
             time.sleep(0.25)
-            alerts, anomalies, seconds = testbed.alerts("firing"), testbed.anomalies(), time.monotonic() - began
+            alerts = testbed.alerts("firing")
+            anomalies = testbed.anomalies()
+            seconds = time.monotonic() - began
             for id in anomalies.keys() - existing.keys():
                 if anomalies[id].startswith(fault.series):
                     reports.setdefault(("baseline", anomalies[id]), seconds)
@@ -85,7 +90,8 @@ def main() -> int:
     parser.add_argument("--steady", type=int, default=2, metavar="MINUTES", help="of load before the first fault")
     parser.add_argument("--record", type=Path, metavar="FILE", help="gets the history of these minutes as JSON")
     parser.add_argument("--only", nargs="*", choices=FAULTS, default=list(FAULTS), help="the faults; may be none")
-    options, directory = parser.parse_args(), Path(tempfile.mkdtemp(prefix="txstore-drill-"))
+    options = parser.parse_args()
+    directory = Path(tempfile.mkdtemp(prefix="txstore-drill-"))
     return keep_on_failure(directory, lambda: drill(directory, options))
 
 

@@ -13,13 +13,16 @@ from tests.e2e.drill.testbed import ADD, DrillTestbed
 from tests.support import programs, small_disk
 from tests.support.processes import die_with_parent
 
-SYNC_DELAY_US, HOLD_S, TRIES = 300_000, 60, 100
+SYNC_DELAY_US = 300_000
+HOLD_S = 60
+TRIES = 100
 
 
 @contextmanager
 def killed_coordinator(testbed: DrillTestbed) -> Iterator[str]:
     """Freezes the leader of c1 until another node holds a prepared transaction without its decision, then kills it."""
-    cluster, leader = testbed.cluster, testbed.cluster.leader_of("c1")
+    cluster = testbed.cluster
+    leader = testbed.cluster.leader_of("c1")
     for _ in range(TRIES):
         cluster.pause(leader)
         time.sleep(0.1)
@@ -43,7 +46,8 @@ def hung_node(testbed: DrillTestbed) -> Iterator[str]:
 
 @contextmanager
 def slow_disk(testbed: DrillTestbed) -> Iterator[str]:
-    calls, pid = "fsync,fdatasync", testbed.cluster.processes[2].pid
+    calls = "fsync,fdatasync"
+    pid = testbed.cluster.processes[2].pid
     options = f"-qq -f -o /dev/null -e trace={calls} -e inject={calls}:delay_enter={SYNC_DELAY_US} -p {pid}"
     with subprocess.Popen([*die_with_parent(), programs.COMMON_BIN / "strace", *options.split()]) as tracer:
         try:

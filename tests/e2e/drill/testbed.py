@@ -20,7 +20,10 @@ from tests.support.web import WebServer
 from txstore.errors import StoreError
 from txstore.server.config.data_dir import DataDir
 
-ACCOUNTS, BALANCE, CLIENTS, PER_S = 1_000, 1_000_000, 8, 200
+ACCOUNTS = 1_000
+BALANCE = 1_000_000
+CLIENTS = 8
+PER_S = 200
 TABLE = "CREATE TABLE accounts (id INT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"
 ADD = "UPDATE accounts SET balance = balance + $1 WHERE id = $2"
 # With the default thresholds, the small disk would be too full from the start. All other checks keep their defaults.
@@ -32,8 +35,11 @@ class DrillTestbed:
     """`overdrafts` is the share of the transfers that abort because they break the table's CHECK."""
 
     def __init__(self, cluster: LocalCluster, web: WebServer, disk: Path) -> None:
-        self.cluster, self.web, self.disk = cluster, web, disk
-        self.rest, self.admin = ApiClient(web.address, web.token), AdminClient(web.address)
+        self.cluster = cluster
+        self.web = web
+        self.disk = disk
+        self.rest = ApiClient(web.address, web.token)
+        self.admin = AdminClient(web.address)
         self.admin.log_in(web.password)
         self.overdrafts = 0.1
         self.stopping = threading.Event()
@@ -52,7 +58,8 @@ class DrillTestbed:
 
     def work(self) -> None:
         """Sends one client's share of PER_S transfers a second, and some reads."""
-        rng, due = random.Random(threading.current_thread().name), time.monotonic()
+        rng = random.Random(threading.current_thread().name)
+        due = time.monotonic()
         with self.cluster.client(timeout=10.0) as client:
             while not self.stopping.wait(due - time.monotonic()):
                 due = max(due + rng.expovariate(PER_S / CLIENTS), time.monotonic() - 1)
@@ -67,7 +74,8 @@ class DrillTestbed:
 @contextmanager
 def running(directory: Path) -> Iterator[DrillTestbed]:
     cluster = LocalCluster(directory, restart_s=None)
-    web, disk = WebServer(cluster), cluster.data_dir(3) / "data"
+    web = WebServer(cluster)
+    disk = cluster.data_dir(3) / "data"
     disk.rmdir()
     with small_disk.mounted(disk, "600m"), ExitStack() as stack:
         stack.callback(cluster.terminate)

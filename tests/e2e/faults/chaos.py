@@ -62,7 +62,8 @@ class ChaosTest(BankTest):
         super().__init__(cluster, seed, rate)
         self.cluster: ChaosCluster = cluster
         self.recovery_s: dict[str, list[float]] = {}
-        self._disk, self._hours = disk, 0
+        self._disk = disk
+        self._hours = 0
         self.faults: dict[str, Callable[[int], list[int]]] = {
             "changed bytes": self.corrupt_stores,
             "missing segment": self.hide_segment,
@@ -178,7 +179,9 @@ def chaos_test(directory: Path, seed: int, rate: float) -> Iterator[ChaosTest]:
 def run(directory: Path, minutes: float, seed: int, rate: float) -> int:
     """Causes each fault at least once, prints a line for each and a summary, and returns the exit status."""
     print(f"{minutes:g} minutes, seed {seed}, data in {directory}\n{Round.HEADER}   healed", flush=True)
-    violations, number, begun = 0, 0, time.monotonic()
+    violations = 0
+    number = 0
+    begun = time.monotonic()
     with chaos_test(directory, seed, rate) as chaos:
         while number < len(chaos.faults) or time.monotonic() < begun + minutes * 60:
             fault = list(chaos.faults)[number % len(chaos.faults)]

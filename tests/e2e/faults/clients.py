@@ -25,7 +25,8 @@ from txstore.errors import HAPPENED, UNKNOWN, StoreError
 from txstore.protocol.requests import ABORTED, COMMITTED, Reply, Request, Statement
 
 RESOLVE_S = 60.0
-SHORT_TIMEOUT_MS, LONG_TIMEOUT_MS = 400, 10_000
+SHORT_TIMEOUT_MS = 400
+LONG_TIMEOUT_MS = 10_000
 
 
 @dataclass
@@ -64,7 +65,9 @@ class ClientThread(threading.Thread, ABC):
 
     def __init__(self, client_group: ClientGroup, shared: SharedState, worker_id: int) -> None:
         super().__init__(name=f"{type(self).__name__}-{worker_id}", daemon=True)
-        self.client_group, self.shared, self.worker_id = client_group, shared, worker_id
+        self.client_group = client_group
+        self.shared = shared
+        self.worker_id = worker_id
         self.rng = Random(f"{client_group.seed}/{worker_id}")
 
     def run(self) -> None:
@@ -107,7 +110,8 @@ class TransferClient(ClientThread):
             response, status, transaction, commit_ts, reason = self.submit(id, source, target, amount)
         finally:
             self.shared.running[self.client] = 0
-        ended, resolved_by = time.monotonic(), ""
+        ended = time.monotonic()
+        resolved_by = ""
         if response == audit.UNKNOWN and not status:
             status, resolved_by = self._resolve(transaction, id)
         self.shared.record_commit(commit_ts)
@@ -128,7 +132,9 @@ class TransferClient(ClientThread):
     def _resolve(self, transaction: str, id: int) -> tuple[str, str]:
         """Returns (COMMITTED or ABORTED, "status" or "fence") after checking the ledger, or reports a violation."""
         fence = self.rng.random() < 0.5
-        deadline, tries, reason = time.monotonic() + RESOLVE_S, 0, ""
+        deadline = time.monotonic() + RESOLVE_S
+        tries = 0
+        reason = ""
         while time.monotonic() < deadline:
             tries += 1
             fence = fence or tries > 5
@@ -188,7 +194,9 @@ class RestTransferClient(TransferClient):
             response = self.rest.post(PATH, json={"statements": statements, "timeout_ms": timeout_ms})
         except httpx.TransportError as error:
             return audit.UNKNOWN, audit.NO_TXN_ID, "", 0, repr(error)
-        status, headers, body = response.status_code, response.headers, response.json()
+        status = response.status_code
+        headers = response.headers
+        body = response.json()
         if status == 200:
             return audit.COMMITTED, "", body["id"], int(body["commit_ts"] or 0), ""
         txn_id = str(body.get("transaction") or headers.get("Location", "").rpartition("/")[2])
@@ -209,7 +217,8 @@ class Probe(ClientThread):
 
     def __init__(self, client_group: ClientGroup, shared: SharedState, worker_id: int, shard: int) -> None:
         super().__init__(client_group, shared, worker_id)
-        self.shard, self.row = shard, bank.counter_ids(client_group.shards)[shard]
+        self.shard = shard
+        self.row = bank.counter_ids(client_group.shards)[shard]
         self.cluster = client_group.client()
 
     def interval(self) -> float:
@@ -233,7 +242,8 @@ class Reader(ClientThread):
 
     def __init__(self, client_group: ClientGroup, shared: SharedState, worker_id: int, node: int) -> None:
         super().__init__(client_group, shared, worker_id)
-        self.node, self.cluster = node, client_group.client(node)
+        self.node = node
+        self.cluster = client_group.client(node)
         self.freshness = StaleReadCheck(client_group.shards, shared)
 
     def interval(self) -> float:
@@ -256,11 +266,13 @@ class StaleReadCheck:
     QUERIES: tuple[tuple[str, list[int]], ...] = ((bank.READ_COUNTERS, []), (bank.READ_TOTAL, []))
 
     def __init__(self, shards: int, shared: SharedState) -> None:
-        self.counters, self.shared = bank.counter_ids(shards), shared
+        self.counters = bank.counter_ids(shards)
+        self.shared = shared
 
     def begin_read(self) -> Callable[[Reply], list[str]]:
         """Call this before the read. It returns a function that lists the violations in the reply."""
-        max_commit_ts, values = self.shared.max_commit_ts.value, list(self.shared.acknowledged)
+        max_commit_ts = self.shared.max_commit_ts.value
+        values = list(self.shared.acknowledged)
         return lambda reply: self._verify(reply, max_commit_ts, values)
 
     def _verify(self, reply: Reply, max_commit_ts: int, values: list[int]) -> list[str]:

@@ -65,7 +65,8 @@ def rebalance(cluster: LocalCluster, seconds: float, timeout_s: float) -> int:
     Rebalancing slows down after several failures, so after `seconds` it transfers the remaining groups by hand. Returns
     how many it transferred.
     """
-    begun, transferred = time.monotonic(), 0
+    begun = time.monotonic()
+    transferred = 0
     while pending := misplaced(cluster.status()):
         if time.monotonic() - begun > timeout_s:
             raise NotReady(f"leaders are not spread again after {timeout_s} s: {pending}")

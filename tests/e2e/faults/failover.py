@@ -57,16 +57,21 @@ from tests.support.cluster import LocalCluster, NotReady, keep_on_failure
 from txstore.client import Cluster
 from txstore.errors import StoreError
 
-LOAD_CLIENTS, UNLIMITED_RATE = 16, 1_000_000.0
-QUIET_S, TIMEOUT_S, REBALANCE_S = 1.0, 60.0, 20.0
-SAMPLE_S, REPORT_EVERY_S = 0.5, 60.0
+LOAD_CLIENTS = 16
+UNLIMITED_RATE = 1_000_000.0
+QUIET_S = 1.0
+TIMEOUT_S = 60.0
+REBALANCE_S = 20.0
+SAMPLE_S = 0.5
+REPORT_EVERY_S = 60.0
 
 
 class Failover:
     """Runs one cluster, with the load and the probes in two separate processes."""
 
     def __init__(self, directory: Path, seed: int, rate: float) -> None:
-        self.rng, self.rate = Random(seed), rate
+        self.rng = Random(seed)
+        self.rate = rate
         self.stack = ExitStack()
         self.cluster = LocalCluster(directory, restart_s=None)
         self.rows = failover_clients.rows_of(self.cluster.shards)
@@ -149,15 +154,18 @@ class Failover:
         inject(result.target.victim)
         self._wait(lambda: self.collector.first(SHARD, fault.at) and self.collector.first(TRANSFER, fault.at))
         result.load = os.getloadavg()[0]
-        shard, transfer = self.collector.first(SHARD, fault.at), self.collector.first(TRANSFER, fault.at)
+        shard = self.collector.first(SHARD, fault.at)
+        transfer = self.collector.first(TRANSFER, fault.at)
         if shard is None or transfer is None:
             result.violations.append(f"not back {MAX_DOWNTIME_S:.0f} s after the loss")
             return
-        result.shard_s, result.transfer_s = shard.ended - fault.at, transfer.ended - fault.at
+        result.shard_s = shard.ended - fault.at
+        result.transfer_s = transfer.ended - fault.at
         with suppress(StoreError):
             self._split_into_phases(result, fault, max(shard, transfer, key=lambda write: write.ended))
         self._wait(lambda: self.collector.slowest(KEYED, fault.at) and self.collector.slowest(UNKEYED, fault.at))
-        keyed, unkeyed = self.collector.slowest(KEYED, fault.at), self.collector.slowest(UNKEYED, fault.at)
+        keyed = self.collector.slowest(KEYED, fault.at)
+        unkeyed = self.collector.slowest(UNKEYED, fault.at)
         result.keyed_s, result.unkeyed_s = (each.ended - fault.at if each else None for each in (keyed, unkeyed))
 
     @staticmethod
@@ -213,7 +221,9 @@ class Failover:
         self.shared.rate.value = UNLIMITED_RATE
         self.shared.target = FailoverTarget()
         self._resume_clients()
-        begun, reported_at, loads = time.monotonic(), 0.0, [os.getloadavg()[0]]
+        begun = time.monotonic()
+        reported_at = 0.0
+        loads = [os.getloadavg()[0]]
         while (elapsed := time.monotonic() - begun) < minutes * 60:
             time.sleep(min(SAMPLE_S, minutes * 60 - elapsed))
             last = self._sample(last, elapsed)
@@ -221,7 +231,8 @@ class Failover:
                 reported_at = elapsed
                 loads.append(os.getloadavg()[0])
                 print(f"{elapsed / 60:5.1f} min  {self._rate(elapsed):6.0f} writes/s  load {loads[-1]:.2f}", flush=True)
-        writes, violations = self._rate(time.monotonic() - begun), self._pause_and_verify()
+        writes = self._rate(time.monotonic() - begun)
+        violations = self._pause_and_verify()
         after = elections.epochs(self.cluster.status())
         return SteadyState(
             minutes, elections.elections_between(before, after), writes, statistics.mean(loads), violations

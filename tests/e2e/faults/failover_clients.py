@@ -26,7 +26,11 @@ from txstore.errors import DID_NOT_HAPPEN, HAPPENED, UNKNOWN, StoreError
 from txstore.protocol import ids
 from txstore.protocol.requests import ABORTED, COMMITTED, Request, Statement
 
-LOAD, SHARD, TRANSFER, KEYED, UNKEYED = "load", "shard", "transfer", "keyed", "unkeyed"
+LOAD = "load"
+SHARD = "shard"
+TRANSFER = "transfer"
+KEYED = "keyed"
+UNKEYED = "unkeyed"
 PROBES = {SHARD: 4, TRANSFER: 4, KEYED: 3, UNKEYED: 3}
 ROWS = 8  # per table and shard; with so few, writers run into the lost node's locks
 START_BALANCE = 1_000_000_000
@@ -119,7 +123,8 @@ class Writer(ClientThread):
 
     def __init__(self, writer_group: WriterGroup, shared: FailoverState, worker_id: int) -> None:
         super().__init__(writer_group, shared, worker_id)
-        self.writer_group, self.failover_state = writer_group, shared
+        self.writer_group = writer_group
+        self.failover_state = shared
         self._clusters: dict[int, Cluster] = {}
 
     def client_avoiding(self, victim: int) -> Cluster:
@@ -146,15 +151,19 @@ class Writer(ClientThread):
 
     def _write(self, cluster: Cluster, request: Request, changes: list[tuple[str, int, int]]) -> None:
         begun = time.monotonic()
-        outcome, id, reason = HAPPENED, "", ""
+        outcome = HAPPENED
+        id = ""
+        reason = ""
         try:
             reply = cluster.submit(request)
             id = reply.id
             self.shared.record_commit(reply.commit_ts)
         except StoreError as error:
             id = request.key or error.info.transaction
-            outcome, reason = error.info.outcome, f"{error.code}: {error}"
-        ended, answered = time.monotonic(), outcome != UNKNOWN
+            outcome = error.info.outcome
+            reason = f"{error.code}: {error}"
+        ended = time.monotonic()
+        answered = outcome != UNKNOWN
         if not answered and id:
             outcome = self._resolve_outcome(cluster, id)
         self.shared.report(
@@ -163,7 +172,8 @@ class Writer(ClientThread):
 
     def _resolve_outcome(self, cluster: Cluster, id: str) -> str:
         """Fences the id until the outcome is final, or reports a violation."""
-        deadline, reason = time.monotonic() + RESOLVE_S, ""
+        deadline = time.monotonic() + RESOLVE_S
+        reason = ""
         while time.monotonic() < deadline:
             try:
                 reason = cluster.fence(id, timeout=5).state
@@ -249,7 +259,8 @@ class WriteCollector(Collector):
         self.refused: Counter[str] = Counter()  # counts failed and unanswered writes by kind and reason
 
     def reset(self) -> None:
-        self.acknowledged, self.committed = [], 0
+        self.acknowledged = []
+        self.committed = 0
 
     def _on_write(self, write: Write) -> None:
         self.counts[f"{write.kind}, {write.outcome}"] += 1
@@ -280,7 +291,8 @@ class WriteCollector(Collector):
         """Describes each row with an impossible value. Unnamed writes have no key, and can only increase a value."""
         violations = []
         for row, value in values.items():
-            expected, extra = start + self.sums[table, row], self.indeterminate[table, row]
+            expected = start + self.sums[table, row]
+            extra = self.indeterminate[table, row]
             if not expected <= value <= expected + extra:
                 violations.append(f"{table} {row} is {value}, {expected} was acknowledged, {extra} more are unknown")
         return violations

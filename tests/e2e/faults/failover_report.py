@@ -10,9 +10,12 @@ from dataclasses import dataclass, field
 
 from tests.e2e.faults.failover_clients import PROBES, FailoverTarget
 
-KILL, STOP = "kill", "stop"
+KILL = "kill"
+STOP = "stop"
 MAX_DOWNTIME_S = 30.0
-MEDIAN_S, WORST_S, MAX_SPURIOUS_ELECTIONS = 1.5, 3.0, 1
+MEDIAN_S = 1.5
+WORST_S = 3.0
+MAX_SPURIOUS_ELECTIONS = 1
 PHASES = ("election", "recovery", "client")
 
 

@@ -32,7 +32,9 @@ SLOW = MessageFaults(delayed=0.3, delay_s=0.3)
 DUPLICATING = MessageFaults(repeated=0.3)
 MIXED = MessageFaults(dropped=0.03, repeated=0.1, delayed=0.1, delay_s=1.0)
 SKEW_HOURS = (-30, -3, 3, 30)
-FAULT_S, QUIET_S, STOP_S = 2.0, 1.0, 3.0
+FAULT_S = 2.0
+QUIET_S = 1.0
+STOP_S = 3.0
 
 
 class FaultyCluster(LocalCluster):
@@ -121,7 +123,8 @@ class Nemesis:
         """Restarts one node with a wrong clock, and corrects any other node's clock."""
         node = self._random_node()
         for other in self.cluster.node_ids:
-            previous, self.cluster.skew_hours[other] = self.cluster.skew_hours[other], 0
+            previous = self.cluster.skew_hours[other]
+            self.cluster.skew_hours[other] = 0
             if previous and other != node:
                 self.cluster.kill(other)
         self.cluster.skew_hours[node] = self.rng.choice(SKEW_HOURS)

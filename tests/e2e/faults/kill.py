@@ -32,10 +32,13 @@ from txstore.client import Cluster
 from txstore.errors import StoreError, Unavailable
 from txstore.protocol.requests import Reply
 
-PYTHON_CLIENTS, REST_CLIENTS = 4, 3
-WORST_S, MEDIAN_S = 3.0, 1.5
+PYTHON_CLIENTS = 4
+REST_CLIENTS = 3
+WORST_S = 3.0
+MEDIAN_S = 1.5
 DRAIN_S = clients.RESOLVE_S + 15
-QUIET_S, COOLDOWN_S = 1.0, 0.7
+QUIET_S = 1.0
+COOLDOWN_S = 0.7
 
 
 @dataclass
@@ -101,10 +104,8 @@ class BankTest:
         self.read_from = {client: client * bank.IDS_PER_CLIENT for client in range(PYTHON_CLIENTS + REST_CLIENTS)}
 
     def _client_groups(self, seed: int, rate: float) -> list[clients.ClientGroup]:
-        python_clients, rest_clients = (
-            list(range(PYTHON_CLIENTS)),
-            list(range(PYTHON_CLIENTS, PYTHON_CLIENTS + REST_CLIENTS)),
-        )
+        python_clients = list(range(PYTHON_CLIENTS))
+        rest_clients = list(range(PYTHON_CLIENTS, PYTHON_CLIENTS + REST_CLIENTS))
         cluster = self.cluster
         common = (cluster.addresses, cluster.secret, cluster.shards, seed, rate)
         first = clients.ClientGroup(
@@ -254,7 +255,8 @@ def summary(rounds: list[Round]) -> tuple[str, list[str]]:
     times = [result.shards_recovery_s for result in rounds if result.shards_recovery_s is not None]
     if not times:
         return "no kill -9 in these rounds", []
-    median, worst = statistics.median(times), max(times)
+    median = statistics.median(times)
+    worst = max(times)
     transfer = statistics.median(
         [result.transfer_recovery_s or 0 for result in rounds if result.shards_recovery_s is not None]
     )

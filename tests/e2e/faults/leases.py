@@ -21,7 +21,8 @@ from tests.support.waiting import eventually
 from tests.support.web import WebServer
 from txstore.client import Cluster
 
-TTL_S, TIMEOUT_S = 0.5, 60.0
+TTL_S = 0.5
+TIMEOUT_S = 60.0
 CHECK_EVERY_S = 5.0
 # The holder never looks at its lock, so only the fence stops it.
 HOLDER = f"""
@@ -59,7 +60,9 @@ def pause_holders(nodes: LocalCluster, rounds: int) -> None:
     rng = Random(0)
     with nodes.client() as cluster:
         cluster.execute("CREATE TABLE fenced_writes (token BIGINT, n INT, PRIMARY KEY (token, n))", timeout=TIMEOUT_S)
-        holder, counts, last = _spawn(nodes, "-c", HOLDER), [], 0
+        holder = _spawn(nodes, "-c", HOLDER)
+        counts = []
+        last = 0
         try:
             for number in range(rounds):
                 _wait_for_write(cluster, last)

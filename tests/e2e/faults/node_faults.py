@@ -26,8 +26,12 @@ from txstore.protocol.credentials import load_credential
 from txstore.protocol.messages import ExecuteRequest, ExecuteResponse, ToClient
 from txstore.protocol.requests import Reply
 
-KILL, STOP = "kill -9", "stop 10 s"
-RANDOM, ORACLE, TWO_PHASE, ALL = "random node", "c1's leader", "2PC leader", "all nodes"
+KILL = "kill -9"
+STOP = "stop 10 s"
+RANDOM = "random node"
+ORACLE = "c1's leader"
+TWO_PHASE = "2PC leader"
+ALL = "all nodes"
 STOP_S = 10.0
 
 
@@ -56,7 +60,10 @@ class NodeFaultInjector:
     """Applies faults to one cluster. `leader(group)` returns the last known leader, or 0."""
 
     def __init__(self, cluster: LocalCluster, shared: SharedState, rng: Random, leader: Callable[[str], int]) -> None:
-        self.cluster, self.shared, self.rng, self.leader = cluster, shared, rng, leader
+        self.cluster = cluster
+        self.shared = shared
+        self.rng = rng
+        self.leader = leader
 
     def targets(self, target: str) -> list[int]:
         """Chooses the nodes to hit. For a 2PC leader, it waits until a transfer is running."""
@@ -108,7 +115,8 @@ class ReadOnResume:
 
     def __init__(self, cluster: LocalCluster, shared: SharedState, node: int) -> None:
         host, _, port = cluster.addresses[node].rpartition(":")
-        self.node, self.shared = node, shared
+        self.node = node
+        self.shared = shared
         self.freshness = StaleReadCheck(cluster.shards, shared)
         self.connection = run(
             Connection.open(BlockingEnvironment(), (host, int(port)), load_credential(cluster.secret)(), 2.0)

@@ -98,7 +98,8 @@ class Observer(threading.Thread):
 
     def __init__(self, cluster: LocalCluster, shared: SharedState) -> None:
         super().__init__(name="observer", daemon=True)
-        self.cluster, self.shared = cluster, shared
+        self.cluster = cluster
+        self.shared = shared
         self.leaders: dict[str, int] = {}
         self.ages: list[tuple[float, int, int]] = []  # (when, how many, milliseconds of the oldest)
 

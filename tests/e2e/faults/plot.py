@@ -5,7 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 from xml.sax.saxutils import escape
 
-WIDTH, PANEL, LEFT, TOP = 900, 170, 80, 40
+WIDTH = 900
+PANEL = 170
+LEFT = 80
+TOP = 40
 
 
 class Series(NamedTuple):
@@ -29,8 +32,10 @@ def plot(title: str, series: list[Series], x_name: str) -> str:
 
 
 def _panel(series: Series, top: int) -> list[str]:
-    inner, span = PANEL - 50, WIDTH - LEFT - 20
-    max_x, max_y = max(series.x, default=1.0) or 1.0, max(series.y, default=1.0) or 1.0
+    inner = PANEL - 50
+    span = WIDTH - LEFT - 20
+    max_x = max(series.x, default=1.0) or 1.0
+    max_y = max(series.y, default=1.0) or 1.0
     points = " ".join(
         f"{LEFT + span * x / max_x:.1f},{top + 20 + inner * (1 - y / max_y):.1f}"
         for x, y in zip(series.x, series.y, strict=True)

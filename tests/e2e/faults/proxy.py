@@ -42,13 +42,15 @@ class Proxies:
 
     def __init__(self, proxy_ports: Mapping[int, int], node_ports: Mapping[int, int], bundle: Bundle) -> None:
         """`proxy_ports` has the port of each node's proxy, and `node_ports` the node's own port."""
-        self.message_faults, self.isolated = NO_FAULTS, 0
+        self.message_faults = NO_FAULTS
+        self.isolated = 0
         self.counts: Counter[str] = Counter()
         self._ports = {node: (proxy_ports[node], node_ports[node]) for node in proxy_ports}
         self._bundle = bundle
         self._rng = Random(0)
         self._loop = asyncio.new_event_loop()
-        self._ready, self._stopping = threading.Event(), asyncio.Event()
+        self._ready = threading.Event()
+        self._stopping = asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_until_complete, args=[self._serve()], daemon=True)
 
     def start(self) -> None:
@@ -114,7 +116,8 @@ class Proxies:
             await upstream.drain()
 
     def _forward(self, frame: bytes, upstream: asyncio.StreamWriter) -> None:
-        message_faults, rng = self.message_faults, self._rng
+        message_faults = self.message_faults
+        rng = self._rng
         roll = rng.random()
         self.counts["all"] += 1
         if roll < message_faults.dropped:

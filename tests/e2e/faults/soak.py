@@ -28,7 +28,8 @@ from tests.support import audit, bank
 from tests.support.cluster import LocalCluster
 
 CONSTANTS = {"outcomes_kept_ms": 180_000, "txn_age_max_ms": 60_000, "history_kept_ms": 60_000}
-ROUND_S, SAMPLE_S = 20.0, 2.0
+ROUND_S = 20.0
+SAMPLE_S = 2.0
 MB = 1 << 20
 MAX_GROWTH = 1.15  # the last quarter against the second
 STEADY_MINUTES = 8.0  # a shorter run does not reach a steady state
@@ -87,7 +88,8 @@ class Soak:
         bank_test.collector.new_round()
         bank_test.collector.violations.clear()
         bank_test.shared.resume()
-        end, samples = time.monotonic() + seconds, []
+        end = time.monotonic() + seconds
+        samples = []
         while time.monotonic() < end:
             time.sleep(SAMPLE_S)
             samples.append(self.sample())
@@ -131,7 +133,8 @@ class Soak:
             "stores": [sample.stores_mb for sample in self.samples],
         }
         for name, values in columns.items():
-            growth, slope = self.growth(values), self.slope_mb_per_hour(values)
+            growth = self.growth(values)
+            slope = self.slope_mb_per_hour(values)
             print(f"{name}: at most {max(values):.1f} MB, last quarter / second {growth:.2f}, {slope:+.1f} MB an hour")
             if minutes >= STEADY_MINUTES and growth > MAX_GROWTH:
                 violations.append(

@@ -30,7 +30,9 @@ from tests.e2e.faults.histories import FAULT_S, Nemesis, faulty_cluster
 from tests.support.sql_server import SqlServer
 from tests.support.waiting import eventually
 
-KEYS, CLIENTS, COMMITS_PER_FAULT = 6, 5, 60
+KEYS = 6
+CLIENTS = 5
+COMMITS_PER_FAULT = 60
 SCHEMA = """
 CREATE TABLE lists (id int PRIMARY KEY, code int UNIQUE, items text NOT NULL DEFAULT '');
 CREATE TABLE members (id serial PRIMARY KEY, list int REFERENCES lists INITIALLY DEFERRED, value int UNIQUE);
@@ -46,7 +48,8 @@ STATEMENTS = [
     (SCAN, "SELECT value FROM members WHERE list = {key}"),
     (SCAN, "SELECT value FROM lists JOIN members ON list = lists.id WHERE code = {key}"),
 ]
-AUTOCOMMIT, READ_COMMITTED = "", "BEGIN ISOLATION LEVEL READ COMMITTED"
+AUTOCOMMIT = ""
+READ_COMMITTED = "BEGIN ISOLATION LEVEL READ COMMITTED"
 SERIALIZABLE = "BEGIN ISOLATION LEVEL SERIALIZABLE"
 
 
@@ -54,7 +57,8 @@ class Workload:
     def __init__(self, server: SqlServer) -> None:
         self.history: list[HistoryTxn] = []
         self.is_running = True
-        self._server, self._numbers = server, itertools.count()
+        self._server = server
+        self._numbers = itertools.count()
 
     def commits(self) -> int:
         return sum(each.outcome == HAPPENED for each in list(self.history))
@@ -110,7 +114,8 @@ def test_histories_are_strictly_serializable_under_kills_pauses_and_partitions(t
         with server.connect() as connection:
             connection.execute(SCHEMA)
             connection.execute(f"INSERT INTO lists SELECT n, n FROM generate_series(0, {KEYS}) n")
-        workload, nemesis = Workload(server), Nemesis(cluster, print)
+        workload = Workload(server)
+        nemesis = Nemesis(cluster, print)
         nemesis.rng.seed(seed)
 
         def partition() -> None:

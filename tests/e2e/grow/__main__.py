@@ -39,7 +39,9 @@ CONSTANTS = dict.fromkeys(("history_kept_ms", "outcomes_kept_ms", "txn_age_max_m
 LEAVING = (1, 2, 4, 5)
 SLOW_COPY_BYTES_PER_S = 256 << 10  # a kill can then hit a copy
 MAX_DEVIATION = 0.2
-WAIT_S, POLL_S, DOWN_S = 600, 0.2, 1.0
+WAIT_S = 600
+POLL_S = 0.2
+DOWN_S = 1.0
 
 
 class Growth:
@@ -230,7 +232,8 @@ def run(directory: Path, mib: int, pause_s: float) -> int:
         _add_ballast(client, mib)
         counters = Counters(client, rows=60)
         growth = Growth(server.cluster, stack.enter_context(server.cluster.operator()), counters)
-        shop, histories = _open_shop(server, growth.on_error), Histories(client)
+        shop = _open_shop(server, growth.on_error)
+        histories = Histories(client)
         feed = Feed(client, "grow_order")
         backup = stack.enter_context(closing(Backup(server.cluster, client, directory)))
         with repeating(shop.step, pause_s), repeating(histories.step, pause_s), repeating(feed.step, 1.0):

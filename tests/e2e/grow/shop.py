@@ -13,7 +13,8 @@ from django.db.models import F
 
 from tests.e2e.grow.models import Customer, Line, Order
 
-CUSTOMERS, PRICES = 20, range(1, 6)
+CUSTOMERS = 20
+PRICES = range(1, 6)
 ROLLED_BACK = ("40001", "40P01")
 
 

@@ -141,7 +141,8 @@ class Counters:
         """Yields a list that gets the seconds of each write."""
 
         def write() -> None:
-            row, began = next(rows), time.monotonic()
+            row = next(rows)
+            began = time.monotonic()
             self._client.execute("UPDATE grow_counter SET count = count + 1 WHERE id = $1", [row])
             seconds.append(time.monotonic() - began)
             self._counts[row] += 1

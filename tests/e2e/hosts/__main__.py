@@ -30,7 +30,8 @@ from txstore.errors import AuthenticationFailed
 from txstore.server.config.authority import SERVER, Authority, Subject
 from txstore.server.config.tls import ServerCertificate
 
-KILLED, REPLACED = "killed", "replaced"
+KILLED = "killed"
+REPLACED = "replaced"
 FAULTS = (KILLED, *CUTS, REPLACED)
 FAULT_S = 10  # a fault lasts at least this long
 MAX_ARCHIVE_LOSS_S = 10
@@ -38,7 +39,9 @@ ROW = "{:<26} {:>10} {:>10} {:>10} {:>14}"
 
 
 def survive(bed: Testbed, machine: Machine, fault: str) -> None:
-    seen, began, node = len(bed.alerts.received), time.monotonic_ns(), machine.node
+    seen = len(bed.alerts.received)
+    began = time.monotonic_ns()
+    node = machine.node
     machine.cut(fault) if fault in CUTS else machine.power_off()
     bed.wait_for_alert(seen, "node_answers", f"n{node}")
     alert_s = (time.monotonic_ns() - began) / 1e9
@@ -114,7 +117,9 @@ def refuse_credentials(bed: Testbed) -> None:
 
 
 def undo_mistake(bed: Testbed) -> None:
-    section, machine, rows = "Undoing a mistake", bed.machines[1], "psql -c 'TABLE orders ORDER BY id'"
+    section = "Undoing a mistake"
+    machine = bed.machines[1]
+    rows = "psql -c 'TABLE orders ORDER BY id'"
     before = bed.on_client(rows)
     assert "DELETE 1000" in bed.on_client(bed.guide(section))
     (txn,) = eventually(lambda: re.findall(r"(\S+) +orders: 1,?000 deleted", machine.run(bed.guide(section, 1))))

@@ -27,7 +27,10 @@ from monitoring.selfcheck.checker.history import APPEND, DID_NOT_HAPPEN, HAPPENE
 from tests.support.waiting import TIMEOUT_S, eventually
 
 URL = "https://store.example.com"
-LISTS, IN_USE, MOVE_S, PAUSE_S = 1_000, 24, 5.0, 0.2
+LISTS = 1_000
+IN_USE = 24
+MOVE_S = 5.0
+PAUSE_S = 0.2
 OWNER = "Confidential Customer"  # every append writes this too, and the capture must not show it
 SQL = {
     APPEND: "UPDATE shop_ledger SET entries = entries || $2, owner = $3 WHERE id = $1",

@@ -19,7 +19,9 @@ from tests.support.cluster import ROOT
 from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.server.config.data_dir import DataDir
 
-BRIDGE, CLIENT_IP, HOST_IPS = "br0", "10.43.0.100", "10.43.0.1-10.43.0.3"
+BRIDGE = "br0"
+CLIENT_IP = "10.43.0.100"
+HOST_IPS = "10.43.0.1-10.43.0.3"
 ALERTS = "alerts.example.com"
 _ISOLATED = "TXSTORE_TEST_ISOLATED"
 # Each cut has a hook and a rule of nftables. Only the first one also keeps clients away.

@@ -100,7 +100,8 @@ def test_a_setup_can_be_repeated_and_an_interrupted_one_is_never_started(empty: 
 @pytest.mark.parametrize(("address", "named"), [("b", 0), ("d", 2)])
 def test_a_repeated_join_replaces_both_the_dead_node_and_its_own_failed_attempt(address: str, named: int) -> None:
     nodes = [{"node": n, "address": f"{at}:7101", "up": n in (1, 3)} for n, at in enumerate(f"abc{address}", 1)]
-    status, host = {"nodes": nodes, "gone": [], "leaving": []}, Host(5, address, replaces=named)
+    status = {"nodes": nodes, "gone": [], "leaving": []}
+    host = Host(5, address, replaces=named)
     host = replace(host, replaces=registry._replaced_node(status, host))
     assert registry.predecessors(status, host) == [2, 4]
     assert registry.predecessors(status | {"gone": [2], "leaving": [[4, 5]]}, host) == []
@@ -140,7 +141,8 @@ def test_only_a_valid_token_gets_secrets(first: Up, empty: DataDir) -> None:
 
 
 def test_idle_connections_from_one_address_do_not_block_the_agent(first: Up) -> None:
-    host, ca = first.data_dir.require_host(), first.data_dir.ca_file.read_text()
+    host = first.data_dir.require_host()
+    ca = first.data_dir.ca_file.read_text()
     with ExitStack() as stack:
         for _ in range(agent.MAX_CONNECTIONS):
             stack.enter_context(socket.create_connection((host.address, host.agent_port), None, ("127.0.0.9", 0)))

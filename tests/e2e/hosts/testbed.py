@@ -129,7 +129,8 @@ class Testbed:
         nodes = sorted(machine.node for machine in self.machines)
         for machine in self.machines:
             url = machine.data_dir.require_host().web_url
-            status, ready = get(url, "/api/v1/cluster"), get(url, "/readyz")
+            status = get(url, "/api/v1/cluster")
+            ready = get(url, "/readyz")
             if not (status and ready and "ok\tnode_answers" in ready.text):
                 return f"{machine.name} is not ready: {ready and ready.text}"
             if [host.node for host in machine.data_dir.hosts()] != nodes:

@@ -56,7 +56,8 @@ def test_a_server_that_hangs_is_reported(observer, module, scheme):
     (check,) = [each for each in observer.api.request("GET", PATH).body["checks"] if each["check"] == "server_answers"]
     (server,) = [each["subject"] for each in check["subjects"] if each["subject"].startswith(scheme)]
     observer.set_interval("server_answers", 3)
-    pid, stopped_at = observer.pid_of(module), now()
+    pid = observer.pid_of(module)
+    stopped_at = now()
     eventually(lambda: try_pause(pid, observer.data_dir))
     try:
         eventually(lambda: ("ok", "fail") in observer.notified(server, stopped_at, "server_answers"))
@@ -69,7 +70,8 @@ def test_a_server_that_hangs_is_reported(observer, module, scheme):
 def test_a_killed_node_is_shown_and_its_return_too(observer):
     observer.receiver.match = {"check": "node_answers", "subject": "n2"}  # an earlier test's events may still arrive
     observer.receiver.statuses = [503]  # the first notification fails and is retried
-    killed_at, killed = now(), node_pid(observer.data_dir, 2)
+    killed_at = now()
+    killed = node_pid(observer.data_dir, 2)
     launcher = psutil.Process(killed).parent()
     launcher.suspend()  # so the node stays down until that is reported
     try:
@@ -88,7 +90,8 @@ def test_a_killed_node_is_shown_and_its_return_too(observer):
 
 @pytest.mark.long
 def test_checks_go_on_after_the_worker_was_killed(observer):
-    killed_at, killed = now(), observer.pid_of("worker")
+    killed_at = now()
+    killed = observer.pid_of("worker")
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: len(observer.results("node_answers", killed_at)) >= 3)
     assert observer.pid_of("worker") not in (0, killed)
@@ -97,7 +100,8 @@ def test_checks_go_on_after_the_worker_was_killed(observer):
 
 @pytest.mark.long
 def test_checks_go_on_after_beat_was_killed(observer):
-    killed_at, killed = now(), observer.pid_of("beat")
+    killed_at = now()
+    killed = observer.pid_of("beat")
     os.kill(killed, signal.SIGKILL)
     eventually(lambda: observer.pid_of("beat") not in (0, killed))
     began_at = now()

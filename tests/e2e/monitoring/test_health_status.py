@@ -28,7 +28,8 @@ from txstore.server.config.data_dir import DataDir
 
 pytestmark = pytest.mark.alone
 
-CLUSTER, LIST = "/admin/cluster/live/", "/admin/monitoring/checkstate/"
+CLUSTER = "/admin/cluster/live/"
+LIST = "/admin/monitoring/checkstate/"
 MOVE = "UPDATE txstore_canary SET turns = turns + $1 WHERE id = 8"
 TOLERANCE = timedelta(seconds=1)
 
@@ -57,7 +58,9 @@ class HealthPoller:
         return HealthView(body["state"], frozenset(reasons)), HealthView(body["state"], frozenset(checks))
 
     def poll(self) -> None:
-        before, ready, pages = self.health(), self.ready(), {each: self.page(each) for each in (CLUSTER, LIST)}
+        before = self.health()
+        ready = self.ready()
+        pages = {each: self.page(each) for each in (CLUSTER, LIST)}
         if before == self.health():  # nothing has changed meanwhile
             self.states.append(before[0].state)
             if {*pages.values(), ready} != set(before):

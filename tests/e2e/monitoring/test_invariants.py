@@ -30,7 +30,8 @@ class Bank:
     def __init__(self, client, monkeypatch):
         monkeypatch.setattr(collect, "cluster", lambda: client)
         reset_caches(monkeypatch)
-        self.client, self.table = client, f"accounts_{uuid.uuid4().hex}"
+        self.client = client
+        self.table = f"accounts_{uuid.uuid4().hex}"
         self.query = f"SELECT sum(balance) FROM {self.table}"
         self.change = f"UPDATE {self.table} SET balance = balance + $1 WHERE id = $2"
         client.execute(f"CREATE TABLE {self.table} (id INT PRIMARY KEY, balance BIGINT)")
@@ -171,7 +172,8 @@ def test_the_form_refuses_what_is_no_select_and_a_new_expectation_starts_afresh(
     ("groups", "responses"), [([], [403, 403]), (["readers"], [200, 403]), (["readers", "operators"], [200, 200])]
 )
 def test_readers_see_invariants_and_operators_declare_them(groups, responses):
-    user, browser = User.objects.create(username="olga", is_staff=True), Client()
+    user = User.objects.create(username="olga", is_staff=True)
+    browser = Client()
     user.groups.set(Group.objects.filter(name__in=groups))
     browser.force_login(user)
     assert [browser.get(path).status_code for path in (PAGE, f"{PAGE}add/")] == responses

@@ -34,7 +34,8 @@ ECHO_QUERY = {"database": "billing", "sql": "SELECT current_query(); -- of the c
 class SpanCollector:
     def __init__(self) -> None:
         (port,) = free_ports(1)
-        self.url, self._spans = f"http://{HOST}:{port}", list[Span]()
+        self.url = f"http://{HOST}:{port}"
+        self._spans = list[Span]()
         status, self.handle = OtelTapCore.oteltap_start_receiving_http_protobuf(port, 0, None, None, None)
         assert status >= 0
 
@@ -119,7 +120,8 @@ def test_a_transfer_is_one_complete_trace_below_the_callers_span(web: WebServer,
 
 
 def test_a_failure_names_its_shard_and_quotes_no_data(web: WebServer, collector: SpanCollector) -> None:
-    parent, duplicate = new_parent(), {"sql": f"INSERT INTO accounts (id, balance) VALUES ({TARGET}, 5)"}
+    parent = new_parent()
+    duplicate = {"sql": f"INSERT INTO accounts (id, balance) VALUES ({TARGET}, 5)"}
     assert "accounts" in post(web, parent, add(1, SOURCE), duplicate).body["detail"]
     spans = collector.wait_for(parent, POST, "transaction", f"execute {TO}")
     assert (span_attributes(spans[POST])["error.type"], span_attributes(spans[POST])["txstore.outcome"]) == (
@@ -156,7 +158,9 @@ def test_an_interactive_transaction_appears_below_its_commit(web: WebServer, col
 
 
 def test_only_sampled_requests_of_users_are_exported(web: WebServer, collector: SpanCollector) -> None:
-    unsampled, anonymous, read = new_parent("00"), new_parent(), {"sql": "SELECT count(*) FROM accounts"}
+    unsampled = new_parent("00")
+    anonymous = new_parent()
+    read = {"sql": "SELECT count(*) FROM accounts"}
     assert post(web, unsampled, read).status == 200
     assert ApiClient(web.address, "").request("GET", PATH, traceparent=anonymous, Authorization="").status == 401
     response = post(web, "00-malformed-'*/", read)

@@ -89,7 +89,8 @@ def test_every_node_returns_all_steps_of_a_transfer_over_two_shards(bank: Cluste
 
 
 def test_every_node_returns_annotations_in_the_trace(bank: Cluster, local_cluster: LocalCluster) -> None:
-    id, at_us = transfer(bank, 1, 2).id, time.time_ns() // 1_000
+    id = transfer(bank, 1, 2).id
+    at_us = time.time_ns() // 1_000
     annotations = [(id, at_us, "prepared", "billing", ""), (id, at_us + 700, "committed", "billing", "by recovery")]
     with pytest.raises(Forbidden):
         bank.on_behalf_of(7).annotate(annotations)
@@ -161,7 +162,8 @@ def test_a_refused_statement_is_listed_as_aborted_with_its_cause(bank: Cluster) 
 
 def test_the_lists_are_paged_without_a_gap(bank: Cluster) -> None:
     sent = [transfer(bank, 1, 2).id for _ in range(12)]
-    found, after = [], ""
+    found = []
+    after = ""
     for _ in range(5):
         page = from_all_nodes(bank.transactions, "newest", 5, after)
         found += [one.id for one in page.transactions]

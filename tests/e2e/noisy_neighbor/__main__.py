@@ -28,7 +28,8 @@ MAX_CLEANUP_S = 60.0  # an abandoned interactive transaction stays open for 30 s
 
 def select_attacks(names: str) -> list[Attack]:
     """Returns the attacks with these comma-separated names, or all if there are none."""
-    by_name, wanted = all_attacks(), list(filter(None, names.split(",")))
+    by_name = all_attacks()
+    wanted = list(filter(None, names.split(",")))
     if unknown := set(wanted) - set(by_name):
         raise SystemExit(f"There is no attack named {', '.join(sorted(unknown))}. There are: {', '.join(by_name)}.")
     return [by_name[name] for name in wanted] or list(by_name.values())
@@ -36,7 +37,8 @@ def select_attacks(names: str) -> list[Attack]:
 
 def run(directory: Path, attacks: Sequence[Attack], seconds: float, each: bool) -> list[str]:
     """Prints the table; returns the limits that were missed."""
-    remaining, missed = list(attacks), []
+    remaining = list(attacks)
+    missed = []
     for number in itertools.count(1):
         missed += on_one_cluster(directory / f"cluster{number}", remaining, seconds, each)
         if not remaining:

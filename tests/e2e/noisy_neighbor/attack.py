@@ -17,7 +17,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tests.e2e.noisy_neighbor.attacker import Attacker
 
-ANONYMOUS, READER, WRITER = "anonymous", "reader", "writer"
+ANONYMOUS = "anonymous"
+READER = "reader"
+WRITER = "writer"
 MODULES = (
     "slowloris", "public_endpoints", "node_ports", "planner", "reads", "postgres", "reports", "locks", "writes",
     "sessions",

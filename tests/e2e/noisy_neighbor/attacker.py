@@ -58,7 +58,8 @@ class Attacker:
         """Sends a request and hangs up after `timeout` seconds. Returns the JSON or text, None without an answer."""
         if self._connection is None:
             self._connection = http.client.HTTPConnection(HOST, self.plan.web, timeout, (self.source, 0))
-        connection, self.is_waiting = self._connection, True
+        connection = self._connection
+        self.is_waiting = True
         sent = {"Content-Type": "application/json", **{name.replace("_", "-"): at for name, at in headers.items()}}
         if self.plan.token:
             sent.setdefault("Authorization", f"Bearer {self.plan.token}")

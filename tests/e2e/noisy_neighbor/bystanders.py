@@ -18,12 +18,12 @@ from random import Random
 from tests.support.rest import PATH, statement, transfer
 from tests.support.waiting import TIMEOUT_S
 
-ACCOUNTS, BALANCE = 100, 1_000_000
+ACCOUNTS = 100
+BALANCE = 1_000_000
 EVERY_S = 0.05
-QUIET_S, MAX_HEALTHY_LATENCY_S = (
-    2.0,
-    1.0,
-)  # the store has recovered after QUIET_S without a request slower than MAX_HEALTHY_LATENCY_S
+# the store has recovered after QUIET_S without a request slower than MAX_HEALTHY_LATENCY_S
+QUIET_S = 2.0
+MAX_HEALTHY_LATENCY_S = 1.0
 KINDS = READ, TRANSFER, JOIN = "read", "transfer", "join"
 PERIODS_S = {READ: EVERY_S, TRANSFER: EVERY_S, JOIN: 10 * EVERY_S}
 QUERIES = {
@@ -139,7 +139,8 @@ def send_request(connection: HTTPConnection, token: str, kind: str, random: Rand
     try:
         connection.request("POST", PATH, json.dumps({"statements": steps}), headers)
         response = connection.getresponse()
-        status, body = response.status, json.load(response)
+        status = response.status
+        body = json.load(response)
     except (OSError, HTTPException, ValueError) as error:
         connection.close()
         return repr(error)

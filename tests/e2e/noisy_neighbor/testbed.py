@@ -23,8 +23,11 @@ from tests.support.rest import ApiClient
 from tests.support.sql_server import SqlServer
 from tests.support.web import WebServer
 
-READERS, WRITERS, ANONYMOUS_CLIENTS = 8, 8, 16
-GOODS, PRIVATE_ROWS = 10_000, 1_200
+READERS = 8
+WRITERS = 8
+ANONYMOUS_CLIENTS = 16
+GOODS = 10_000
+PRIVATE_ROWS = 1_200
 CREATE_USERS = f"""
 import json
 from django.contrib.auth.models import Group, User
@@ -53,7 +56,8 @@ class NoisyNeighborTestbed:
 
     def __init__(self, cluster: LocalCluster, web: WebServer, sql: SqlServer) -> None:
         self.sql = sql
-        self.cluster, self.web = cluster, web
+        self.cluster = cluster
+        self.web = web
         self.api = ApiClient(web.address, web.token)
         self.tokens: dict[str, list[str]] = json.loads(
             web.manage("shell", "--verbosity", "0", "-c", CREATE_USERS).splitlines()[-1]
@@ -117,7 +121,9 @@ class NoisyNeighborTestbed:
 
 def resources(pids: list[int]) -> Resources:
     """Sums the resources of those processes that still run."""
-    memory, descriptors, threads = 0.0, 0, 0
+    memory = 0.0
+    descriptors = 0
+    threads = 0
     for pid in pids:
         with contextlib.suppress(OSError, psutil.NoSuchProcess):
             memory += pss_mb(pid)

@@ -76,7 +76,8 @@ class WriteLoad:
     """Writes until the block ends, and records every failure."""
 
     def __init__(self, cluster: LocalCluster) -> None:
-        self.done, self.failures = 0, list[str]()
+        self.done = 0
+        self.failures = list[str]()
         data_dir = DataDir(cluster.directory)
         self._client = Cluster.connect(cluster.endpoints(), secret=data_dir.cluster_secret_file, timeout=TIMEOUT_S)
         self._rows = sorted(bank.counter_ids(cluster.shards).values())
@@ -141,7 +142,8 @@ def test_an_intermediate_of_the_operator_replaces_the_authority_under_load(
     local_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     root = Authority(openssl_authority(tmp_path / "root.pem").read_text())
-    new, application = openssl_authority(tmp_path / "new.pem", "-CA", tmp_path / "root.pem"), tmp_path / "shop.pem"
+    new = openssl_authority(tmp_path / "new.pem", "-CA", tmp_path / "root.pem")
+    application = tmp_path / "shop.pem"
     new.write_text(new.read_text() + to_text([root.certificate]))
     old = DataDir(local_cluster.directory).authority()
 

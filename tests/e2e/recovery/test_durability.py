@@ -32,7 +32,9 @@ class TracedWrite:
     """Describes one write to a traced cluster: its reply, the markers in its rows, and the client's ports."""
 
     def __init__(self, reply: Reply, markers: list[bytes], ports: set[int]) -> None:
-        self.reply, self.markers, self.ports = reply, markers, ports
+        self.reply = reply
+        self.markers = markers
+        self.ports = ports
 
     def unsynced(self, nodes: list[list[strace.Syscall]]) -> list[str]:
         """Lists the records that no quorum had synced when the reply was sent."""

@@ -75,7 +75,8 @@ FAULTS: dict[str, Callable[[LocalCluster], None]] = {
 @pytest.mark.parametrize("fault", sampled(FAULTS, 4))
 def test_it_comes_back_and_each_write_happens_once(local_cluster: LocalCluster, client: Cluster, fault: str) -> None:
     client.execute("UPDATE counters SET value = 0")
-    server, stop = pids_of(local_cluster, "postgres")[0], threading.Event()
+    server = pids_of(local_cluster, "postgres")[0]
+    stop = threading.Event()
 
     def write() -> list[float]:
         latencies = []
@@ -177,7 +178,8 @@ def test_a_killed_statement_frees_its_disk_space(local_cluster: LocalCluster, cl
         return int(listed.stdout.split()[0])
 
     client.execute("CREATE TABLE IF NOT EXISTS filled (id INT, t TEXT)")
-    before, endless = used(), "EXPLAIN INSERT INTO filled SELECT generate_series(1, 1000000000), repeat('x', 1900)"
+    before = used()
+    endless = "EXPLAIN INSERT INTO filled SELECT generate_series(1, 1000000000), repeat('x', 1900)"
     with ThreadPoolExecutor(1) as thread, local_cluster.client() as caller:
         running = thread.submit(caller.execute, endless, timeout=TIMEOUT_S)
         eventually(lambda: used() > before + (50 << 20))
@@ -193,7 +195,8 @@ def test_the_node_gets_the_plan_of_a_repeated_text_only_once(local_cluster: Loca
         return peak_rss_kb(local_cluster.processes[1].pid)
 
     client.execute(f"CREATE TABLE wide (id INT PRIMARY KEY, {', '.join(f'c{n} INT' for n in range(990))})")
-    before, text = peak_kb(), "SELECT md5(c{}::text) FROM wide WHERE id = 2"
+    before = peak_kb()
+    text = "SELECT md5(c{}::text) FROM wide WHERE id = 2"
     with pytest.raises(TooLarge, match="plans"):
         client.execute_many([(text.format(n), []) for n in range(200)])
     with pytest.raises(ExpectationFailed):
@@ -218,7 +221,8 @@ def test_a_node_that_stops_has_ended_it_and_deleted_its_files(tmp_path: Path) ->
     with running_cluster(tmp_path, nodes=1, shards=1, replicas=1, restart_s=None) as cluster:
         with cluster.client() as client:
             client.query("SELECT pi()")
-        directory, node = directory_of(cluster), cluster.processes[1]
+        directory = directory_of(cluster)
+        node = cluster.processes[1]
         os.kill(sessions_of(cluster)[0], signal.SIGSTOP)
     assert node.returncode == 0
     assert not directory.exists()
@@ -234,7 +238,8 @@ def test_a_node_without_it_says_what_to_install(local_cluster: LocalCluster, tmp
 
 
 def test_an_error_of_the_supervisor_stops_the_server_and_does_not_wait_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    server, (shutdown, other_end) = PostgresServer(), os.pipe()
+    server = PostgresServer()
+    (shutdown, other_end) = os.pipe()
     monkeypatch.delattr("nodes.postgres.server.process.pidfd_open")
     with open(shutdown), open(other_end, "w"), pytest.raises(NameError):
         server.supervise(shutdown)
@@ -242,7 +247,8 @@ def test_an_error_of_the_supervisor_stops_the_server_and_does_not_wait_for_it(mo
 
 def test_its_programs_can_be_stopped_at_once_in_a_background_job() -> None:
     """`sleep` stands for a server that has not yet installed its signal handlers."""
-    server, previous = PostgresServer(), signal.signal(signal.SIGQUIT, signal.SIG_IGN)
+    server = PostgresServer()
+    previous = signal.signal(signal.SIGQUIT, signal.SIG_IGN)
     try:
         with server._start("/bin/sleep", str(TIMEOUT_S), stderr=None) as process:
             process.send_signal(signal.SIGQUIT)

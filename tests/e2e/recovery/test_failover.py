@@ -82,7 +82,8 @@ def test_an_epoch_that_rises_is_an_election() -> None:
     def status(term: int, ballot: int) -> dict[str, object]:
         return {"groups": [{"group": "s1", "epoch": term}, {"group": "c1", "epoch": ballot}]}
 
-    before, after = elections.epochs(status(4, 2 << 8 | 1)), elections.epochs(status(6, 3 << 8 | 3))
+    before = elections.epochs(status(4, 2 << 8 | 1))
+    after = elections.epochs(status(6, 3 << 8 | 3))
     assert elections.elections_between(before, before) == {}
     assert elections.elections_between(before, after) == {"s1": 2, "c1": 1}
 

@@ -47,7 +47,8 @@ class Writer:
     def __init__(self, client: Cluster) -> None:
         self.acknowledged: list[int] = []
         self.refused: list[StoreError] = []
-        self._client, self._next = client, 0
+        self._client = client
+        self._next = 0
         client.execute("CREATE TABLE notes (id INT PRIMARY KEY, body TEXT NOT NULL)")
 
     def write(self, seconds: float) -> None:
@@ -77,7 +78,8 @@ class Writer:
 
 @pytest.mark.long
 def test_the_reserve_gives_a_stable_answer_while_disk_use_is_constant(disk: Path) -> None:
-    reserve, responses = DiskReserve(disk), []
+    reserve = DiskReserve(disk)
+    responses = []
     for used in [*range(0, 300, 5), *range(300, -1, -5)]:
         with (disk / "filler").open("ab") as file, suppress(OSError):
             file.truncate(used << 20)

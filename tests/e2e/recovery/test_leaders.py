@@ -78,7 +78,8 @@ def test_a_stall_within_the_election_timeout_causes_no_election(tmp_path: Path) 
 
 @pytest.mark.long
 def test_a_node_that_is_down_does_not_get_a_group(local_cluster: LocalCluster, client: Cluster) -> None:
-    group, leader = "s1", local_cluster.leader_of("s1")
+    group = "s1"
+    leader = local_cluster.leader_of("s1")
     down = leader % 3 + 1
     local_cluster.pause(down)
     try:

@@ -165,7 +165,8 @@ def test_the_cluster_grows_and_splits_again_and_a_joined_node_can_be_the_next_su
 
 @pytest.mark.long
 def test_refusals_and_kills_lose_nothing_of_an_idle_cluster(cluster: LocalCluster) -> None:
-    insert, key = [("INSERT INTO notes DEFAULT VALUES", [])], uuid4()
+    insert = [("INSERT INTO notes DEFAULT VALUES", [])]
+    key = uuid4()
     with cluster.client() as client:
         client.execute("CREATE TABLE notes (id SERIAL PRIMARY KEY)")
         client.execute_many(insert, idempotency_key=key)
@@ -215,7 +216,8 @@ def test_a_node_without_all_groups_points_to_the_backups(tmp_path: Path) -> None
 def test_an_old_branch_is_committed_by_its_decision_but_never_rolled_back(cluster: LocalCluster) -> None:
     with postgres.server("max_prepared_transactions=2") as address, psycopg.connect(address, autocommit=True) as other:
         with cluster.client() as client:
-            prefix, (identity,) = decisions.prefix(client), other.execute(IDENTITY).fetchone()
+            prefix = decisions.prefix(client)
+            (identity,) = other.execute(IDENTITY).fetchone()
             for name in ("decided", "unknown"):
                 other.execute(f"BEGIN; CREATE TABLE {name} (); PREPARE TRANSACTION '{prefix}:{name}:1'")
             sql = "INSERT INTO txstore_decisions VALUES ('decided', 1, $1, 'default', now(), now(), '9999-01-01')"

@@ -43,7 +43,9 @@ HEADERS = {
     "Range": ["bytes=0-1", "bytes=9-1", "bytes=x"],
     "X-Forwarded-For": ["x", "1.2.3.4, ::1"],
 }
-EXAMPLES, PAGES = 10, 500  # for each operation of the API, and in all
+# for each operation of the API, and in all
+EXAMPLES = 10
+PAGES = 500
 
 
 @pytest.fixture(scope="module")

@@ -43,7 +43,8 @@ def with_bystanders(testbed: NoisyNeighborTestbed) -> Iterator[None]:
     """Other users work during the block and are never refused; no group loses its leader."""
     with Bystanders(testbed.web.address, *testbed.tokens["others"]) as bystanders:
         assert bystanders.wait_for_recovery(RECOVERY_S) is not None
-        leaders, since = testbed.leaders(), time.monotonic()
+        leaders = testbed.leaders()
+        since = time.monotonic()
         yield
         until = time.monotonic()
         assert bystanders.wait_for_recovery(RECOVERY_S) is not None
@@ -79,7 +80,8 @@ def test_many_long_texts_leave_little_in_the_memory_of_nodes(testbed: NoisyNeigh
     def memory() -> float:
         return sum(result.memory_mb for name, result in testbed.resources().items() if name != "web")
 
-    reader, count = api(testbed, READER), 25
+    reader = api(testbed, READER)
+    count = 25
     numbers = itertools.count(10**6)
 
     def growth_of_a_batch() -> float:
@@ -125,7 +127,8 @@ def test_one_user_cannot_take_all_open_transactions(testbed: NoisyNeighborTestbe
     def begin(user: ApiClient) -> ApiResponse:
         return user.request("POST", PATH, b'{"mode": "interactive"}')
 
-    greedy, other = api(testbed, WRITER, 0), api(testbed, WRITER, 1)
+    greedy = api(testbed, WRITER, 0)
+    other = api(testbed, WRITER, 1)
     responses: list[ApiResponse] = []
     with ThreadPoolExecutor(8) as pool:
         with with_bystanders(testbed):

@@ -22,7 +22,9 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from tests.support.web import WebServer
 
 FOR_EVER = "100000"
-THREADS, QUEUE = 4, 3  # the lenient server's limits per user
+# the lenient server's limits per user
+THREADS = 4
+QUEUE = 3
 CREATE_USERS = """
 import json
 from django.contrib.auth.models import Group, User
@@ -298,7 +300,8 @@ def test_a_flood_of_wrong_tokens_refuses_no_user(lenient: WebServer, bystander: 
     stop = threading.Event()
 
     def anonymous(number: int) -> set[int]:
-        api, seen = ApiClient(lenient.address, f"wrong{number}"), set()
+        api = ApiClient(lenient.address, f"wrong{number}")
+        seen = set()
         while not stop.is_set():
             seen.add(api.request("GET", "/api/v1/cluster").status)
         return seen

@@ -161,7 +161,8 @@ def add_with_key(api: ApiClient, key: str, amount: int) -> ApiResponse:
 def test_the_same_key_means_a_separate_request_for_each_user(
     alice: ApiClient, alice_elsewhere: ApiClient, mallory: ApiClient, bank: Cluster
 ) -> None:
-    before, key = balance(bank, 6), str(uuid4())
+    before = balance(bank, 6)
+    key = str(uuid4())
     first = add_with_key(alice, key, 1)
     check_problem(mallory.txn_status(key), 404, "not_found")
     assert "repeated" not in add_with_key(mallory, key, 1).body
@@ -185,7 +186,8 @@ def test_a_fence_of_a_key_stops_nobody_else(alice: ApiClient, mallory: ApiClient
 
 
 def test_a_priority_is_accepted_only_from_the_user_who_received_it(alice: ApiClient, mallory: ApiClient) -> None:
-    older, younger = begin(alice, 6), begin(alice, 7)
+    older = begin(alice, 6)
+    younger = begin(alice, 7)
     with ThreadPoolExecutor(1) as pool:
         won = pool.submit(post, alice, f"{older}/statements", statements=[{"sql": ADD, "params": [0, 7]}])
         lost = post(alice, f"{younger}/statements", statements=[{"sql": ADD, "params": [0, 6]}])

@@ -106,7 +106,8 @@ def with_key(api: ApiClient, key: str, *statements: tuple[Any, ...]) -> ApiRespo
 
 
 def test_under_one_key_a_request_happens_once_and_a_fenced_key_never(bank: ApiClient) -> None:
-    key, before = str(uuid4()), balances(bank)
+    key = str(uuid4())
+    before = balances(bank)
     response = [with_key(bank, key, *transfer(7, 8)) for _ in range(3)]
     assert [(each.status, each.body.get("repeated", False)) for each in response] == [
         (200, False),

@@ -125,7 +125,8 @@ class Actor:
             else:
                 return self.session.run(sql)
         except FATAL_ERRORS as error:
-            self.is_finished, self.failure = True, error
+            self.is_finished = True
+            self.failure = error
         return None
 
     def _end(self, command: str) -> None:
@@ -171,7 +172,8 @@ class ScheduleResult(NamedTuple):
 
 def priorities(observer: Cluster, count: int) -> list[str]:
     """Returns priorities of the user admin, oldest first, in the form in which errors carry them."""
-    admin, found = observer.on_behalf_of(ADMIN), []
+    admin = observer.on_behalf_of(ADMIN)
+    found = []
     for _ in range(count):
         txn = admin.transaction()
         txn.begin()

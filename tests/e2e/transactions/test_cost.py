@@ -38,7 +38,8 @@ def cost_table(local_cluster: LocalCluster) -> None:
 def measure(cluster: LocalCluster, action: Callable[[Cluster], Any]) -> tuple[dict[str, int], int]:
     """Runs `action` MANY times, and returns (new entries per user shard, syncs of all nodes). The syncs include
     background writes, such as the oracle's reservations and watermarks."""
-    before, syncs = slots(cluster), syncs_of(cluster)
+    before = slots(cluster)
+    syncs = syncs_of(cluster)
     with cluster.client() as client:
         for _ in range(RUNS):
             action(client)

@@ -36,7 +36,8 @@ def until_served_locally(client: Cluster, token: int) -> Reply:
     """Reads until a timestamp repeats. Leaders always use a fresh one, so the local replicas must have answered."""
 
     def repeated() -> Reply | None:
-        first, second = read(client, token=token), read(client, token=token)
+        first = read(client, token=token)
+        second = read(client, token=token)
         assert min(first.ts, second.ts) >= token
         return second if first.ts == second.ts else None
 
@@ -111,7 +112,8 @@ def test_a_session_sees_its_own_writes_at_every_node(local_cluster: LocalCluster
     clients[0].execute("CREATE TABLE own (id BIGINT PRIMARY KEY, value BIGINT NOT NULL)")
     clients[0].execute("INSERT INTO own (id, value) VALUES (7, 0), (8, 0)")
     for turn in range(30):
-        writer, reader = clients[turn % 3], clients[(turn + 1) % 3]
+        writer = clients[turn % 3]
+        reader = clients[(turn + 1) % 3]
         token = writer.execute_many([("UPDATE own SET value = $1", [turn])]).session_token
         seen = reader.query("SELECT value FROM own", max_staleness=300, session_token=token)
         assert seen[:] == [[turn], [turn]]

@@ -99,8 +99,10 @@ def submit_retrying(client: Cluster, request: Request) -> Reply:
 
 
 def test_a_repeat_gets_the_first_reply(local_cluster: LocalCluster, client: Cluster) -> None:
-    before, request = counters(client), increment(local_cluster, new_key())
-    first, second = client.submit(request), client.submit(request)
+    before = counters(client)
+    request = increment(local_cluster, new_key())
+    first = client.submit(request)
+    second = client.submit(request)
     assert (first.repeated, second.repeated, second.shards) == (False, True, first.shards)
     assert_applied_once(client, before, [first, second])
 
@@ -109,7 +111,8 @@ def test_a_repeat_gets_the_first_reply(local_cluster: LocalCluster, client: Clus
 def test_a_race_on_three_nodes_is_won_by_one(local_cluster: LocalCluster, client: Cluster) -> None:
     with clients(local_cluster) as each:
         for _ in range(RACES):
-            before, request = counters(client), increment(local_cluster, new_key())
+            before = counters(client)
+            request = increment(local_cluster, new_key())
             with ThreadPoolExecutor(len(each)) as threads:
                 replies = list(threads.map(partial(submit_retrying, request=request), each))
             assert [reply.repeated for reply in replies].count(False) == 1, replies
@@ -137,7 +140,8 @@ def test_a_refusal_does_not_use_up_the_key(client: Cluster) -> None:
 
 
 def test_a_repeated_read_gets_the_original_rows(client: Cluster) -> None:
-    key, query = new_key(), [("SELECT body FROM notes WHERE id = 8", [])]
+    key = new_key()
+    query = [("SELECT body FROM notes WHERE id = 8", [])]
     client.execute(INSERT, [8, "old"])
     first = client.execute_many(query, idempotency_key=key)
     client.execute("UPDATE notes SET body = 'new' WHERE id = 8")
@@ -147,7 +151,8 @@ def test_a_repeated_read_gets_the_original_rows(client: Cluster) -> None:
 
 
 def test_a_result_too_large_to_keep_is_reported_as_lost(client: Cluster) -> None:
-    key, message = new_key(), "w" * 40_000
+    key = new_key()
+    message = "w" * 40_000
     request = [("INSERT INTO notes (id, body) VALUES (9, $1) RETURNING body", [message])]
     assert client.execute_many(request, idempotency_key=key).results[0].rows == [[message]]
     repeat = client.execute_many(request, idempotency_key=key)
@@ -190,7 +195,8 @@ def test_a_key_has_a_status_when_its_request_is_committed(local_cluster: LocalCl
 
 
 def test_a_fenced_key_never_commits(local_cluster: LocalCluster, client: Cluster) -> None:
-    before, key = counters(client), new_key()
+    before = counters(client)
+    key = new_key()
     assert client.fence(key).state == ABORTED
     assert (client.txn_status(key).state, client.fence(key).state) == (ABORTED, ABORTED)
     with pytest.raises(TransactionAborted):
@@ -201,7 +207,8 @@ def test_a_fenced_key_never_commits(local_cluster: LocalCluster, client: Cluster
 def test_a_fence_that_races_with_its_request_agrees_with_it(local_cluster: LocalCluster, client: Cluster) -> None:
     with clients(local_cluster) as each:
         for turn in range(RACES):
-            before, key = counters(client), new_key()
+            before = counters(client)
+            key = new_key()
             with ThreadPoolExecutor(1) as thread:
                 response = thread.submit(submit_retrying, each[turn % 3], increment(local_cluster, key))
                 time.sleep(0.002 * (turn % 7))
@@ -248,8 +255,10 @@ def test_a_request_whose_gateway_is_killed_is_sent_again(local_cluster: LocalClu
     survivors = [node for node in local_cluster.node_ids if node != victim]
     with local_cluster.client(*survivors) as client:
         local_cluster.wait_ready(caught_up=True)
-        before, request = counters(client), increment(local_cluster, new_key())
-        raw_request, response = RawRequest(local_cluster, victim, request), list[Reply]()
+        before = counters(client)
+        request = increment(local_cluster, new_key())
+        raw_request = RawRequest(local_cluster, victim, request)
+        response = list[Reply]()
         if step != "sent":
             raw_request.until(AttemptStarted)
         if step == "answered":
@@ -269,7 +278,8 @@ def test_a_fence_is_final_even_if_the_gateway_was_killed_before_it(local_cluster
     """Messages of the request may still be in transit when its key is fenced."""
     local_cluster.wait_ready(caught_up=True)
     with local_cluster.client(2, 3) as client:
-        before, key = counters(client), new_key()
+        before = counters(client)
+        key = new_key()
         raw_request = RawRequest(local_cluster, 1, increment(local_cluster, key))
         raw_request.until(AttemptStarted)
         local_cluster.kill(1)
@@ -283,7 +293,8 @@ def test_a_fence_is_final_even_if_the_gateway_was_killed_before_it(local_cluster
 def test_a_repeat_gets_the_first_reply_after_all_nodes_were_killed(local_cluster: LocalCluster) -> None:
     with local_cluster.client() as client:
         local_cluster.wait_ready(caught_up=True)
-        before, requests = counters(client), [increment(local_cluster, new_key()) for _ in range(5)]
+        before = counters(client)
+        requests = [increment(local_cluster, new_key()) for _ in range(5)]
         fenced = new_key()
         first = [client.submit(request) for request in requests]
         client.fence(fenced)

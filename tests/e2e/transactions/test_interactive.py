@@ -200,7 +200,8 @@ def blocks_another(client: Cluster, txn: Transaction) -> bool:
 def test_a_younger_transaction_waits_for_an_older_one(bank: Cluster, local_cluster: LocalCluster) -> None:
     before = balance(bank, 6)
     with local_cluster.client(1) as client, ThreadPoolExecutor(1) as threads:
-        older, younger = client.transaction(), client.transaction()
+        older = client.transaction()
+        younger = client.transaction()
         older.begin()
         younger.begin()
         older.execute(ADD, [1, 6])
@@ -229,7 +230,8 @@ def deadlock(winner: Transaction, loser: Transaction, amount: int) -> Conflict:
 def test_a_deadlocks_victim_can_keep_its_priority_for_the_retry(bank: Cluster, local_cluster: LocalCluster) -> None:
     before = balance(bank, 7)
     with local_cluster.client(2) as client:
-        older, younger = client.transaction(), client.transaction()
+        older = client.transaction()
+        younger = client.transaction()
         older.begin()
         younger.begin()
         lost = deadlock(older, younger, 1)

@@ -21,7 +21,8 @@ LOADED = [ROWS, str(ROWS)]
 @pytest.fixture(scope="module")
 def local_cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """Keeps logs so short that a node which was down needs copies of the stores. A parameter gives the nodes."""
-    short_logs, nodes = {"compact_entries": 10, "kept_entries": 2}, getattr(request, "param", 3)
+    short_logs = {"compact_entries": 10, "kept_entries": 2}
+    nodes = getattr(request, "param", 3)
     options = {"nodes": nodes, "replicas": nodes, "shards": 2, "restart_s": None}
     with running_cluster(tmp_path_factory.mktemp("cluster"), short_logs, **options) as cluster:
         yield cluster

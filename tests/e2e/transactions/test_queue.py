@@ -17,7 +17,9 @@ from tests.support.waiting import TIMEOUT_S, eventually
 from txstore.client import Cluster, Transaction
 from txstore.errors import Conflict, LockNotAvailable, OutcomeUnknown, StoreError, TransactionAborted, Unavailable
 
-QUEUES, JOBS, WORKERS = 4, 80, 4
+QUEUES = 4
+JOBS = 80
+WORKERS = 4
 TAKE = "SELECT queue, id FROM jobs WHERE worker IS NULL ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED"
 FAILOVER_ERRORS = (Conflict, TransactionAborted, Unavailable, OutcomeUnknown)  # a killed node can cause these errors
 

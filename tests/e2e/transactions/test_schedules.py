@@ -95,7 +95,8 @@ def test_a_schedule_is_serial(testbed: ScheduleTestbed, api: str, name: str, pri
 @pytest.mark.parametrize("name", ["G0", "P4-for-update"])
 def test_the_younger_session_waits_and_none_is_aborted(testbed: ScheduleTestbed, name: str) -> None:
     """With FOR UPDATE it already waits at its read."""
-    schedule, setup = SCHEDULES[name].with_keys(testbed.keys), [with_keys(ROWS, testbed.keys)]
+    schedule = SCHEDULES[name].with_keys(testbed.keys)
+    setup = [with_keys(ROWS, testbed.keys)]
     for _ in range(TRIES):
         result = run_schedule(schedule, setup, ["T1", "T2"], testbed.sessions["REST"], testbed.observer)
         assert find_violation(result.run) == "", transcript(result)

@@ -120,7 +120,9 @@ def test_an_acknowledgement_stops_reminders_until_it_ends_or_things_get_worse(ha
 
 
 def test_a_receiver_that_fails_is_tried_again_and_stops_no_other(harness, mails, settings, admin_client):
-    port, settings.EMAIL_PORT, settings.ALERTMANAGER_URL = settings.EMAIL_PORT, 9, "http://127.0.0.1:9"
+    port = settings.EMAIL_PORT
+    settings.EMAIL_PORT = 9
+    settings.ALERTMANAGER_URL = "http://127.0.0.1:9"
     harness.record_runs("disk_space", n2="fail")
     harness.wait(10)
     assert "did not accept the mail" in admin_client.get("/admin/alerts/").text

@@ -19,7 +19,9 @@ from monitoring.export.__main__ import ROOT, files
 from monitoring.models import Alert, SeriesAnomaly, Silence
 from txstore.server.models import Operation
 
-LIST, FORM, PASSWORD = "/admin/alerts/", {"reason": "a new disk", "minutes": 60}, "a long password for the hook"
+LIST = "/admin/alerts/"
+FORM = {"reason": "a new disk", "minutes": 60}
+PASSWORD = "a long password for the hook"
 REPORTED = {
     "status": "firing",
     "fingerprint": "ab",

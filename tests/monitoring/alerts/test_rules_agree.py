@@ -23,7 +23,9 @@ from tests.support.statuses import group, node, status
 from tests.support.tiers import sampled
 from txstore.protocol.samples import BUCKETS, Sample, sample, with_label
 
-STEP_S, STEPS, FAULTY_STEPS = 5, 80, 25
+STEP_S = 5
+STEPS = 80
+FAULTY_STEPS = 25
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,8 @@ class Scenario:
 
     def scrapes(self) -> list[list[Sample]]:
         """Returns the scrapes of a healthy cluster that turns into this scenario."""
-        totals, found = defaultdict[Any, float](float), []
+        totals = defaultdict[Any, float](float)
+        found = []
         for scenario in [Scenario()] * (STEPS - FAULTY_STEPS) + [self] * FAULTY_STEPS:
             for name, labels, rate in scenario.rates():
                 totals[name, labels] += rate * STEP_S
@@ -148,7 +151,8 @@ def test_our_checks_raise_exactly_the_expected_alert(scenario, alert):
 
 
 def promtool_case(scrapes: list[list[Sample]], alert: str) -> dict[str, Any]:
-    series, expected = defaultdict[str, list[str]](list), []
+    series = defaultdict[str, list[str]](list)
+    expected = []
     for name, labels, value in (each for scrape in scrapes for each in scrape):
         assert name.removesuffix("_bucket") in METRICS
         series[name + "{" + ",".join(f'{label}="{text}"' for label, text in labels) + "}"].append(str(value))
@@ -178,7 +182,8 @@ def test_prometheus_raises_the_same_alerts(tmp_path, part):
         promtool_case(restarts, "node_answers n2 warn"),
         promtool_case([[]] * 15, "watch web fail"),
     ][part::4]
-    rules, tests = str(ROOT / "docker/prometheus/rules.yml"), tmp_path / "tests.yml"
+    rules = str(ROOT / "docker/prometheus/rules.yml")
+    tests = tmp_path / "tests.yml"
     tests.write_text(yaml.safe_dump({"rule_files": [rules], "evaluation_interval": f"{STEP_S}s", "tests": cases}))
     subprocess.run(["promtool", "check", "rules", rules], check=True)
     subprocess.run(["promtool", "test", "rules", tests], check=True)

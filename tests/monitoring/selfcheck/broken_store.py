@@ -113,7 +113,8 @@ class FakeTxn:
     """Imitates an interactive transaction."""
 
     def __init__(self, db: sqlite3.Connection, store: BrokenStore) -> None:
-        self.db, self.store = db, store
+        self.db = db
+        self.store = store
         self.written: list[Statement] = []
 
     def submit(self, statements: list[Statement]) -> list[Result]:

@@ -71,7 +71,8 @@ def serial(draw: Callable[..., Any], kinds: tuple[str, ...], limit: int) -> list
         took_place = draw(st.booleans()) if outcome == UNKNOWN else outcome == HAPPENED
         operations = execute(shape, store if took_place else dict(store), 100 * number)
         point = 10 * number
-        begun, ended = point - draw(st.integers(0, 25)), point + draw(st.integers(0, 25))
+        begun = point - draw(st.integers(0, 25))
+        ended = point + draw(st.integers(0, 25))
         history.append(HistoryTxn(number, number, operations, outcome, begun, ended))
     history[-1].outcome = HAPPENED
     return history

@@ -44,7 +44,8 @@ def transaction(operation: Operation) -> history.HistoryTxn:
     A historical read begins at time 0, because it may be ordered before transactions that were already acknowledged.
     """
     steps = [step for number, _ in enumerate(operation.steps) for step in _operations(operation, number)]
-    name, begun_at = operation.number, 0 if operation.is_historical else operation.begun_at
+    name = operation.number
+    begun_at = 0 if operation.is_historical else operation.begun_at
     return history.HistoryTxn(name, name, steps, outcome_of(operation), begun_at, operation.responded_at)
 
 

@@ -109,7 +109,8 @@ def check_existence(model: ReferenceModel, operations: list[Operation], setup_ts
     at the snapshot that it names."""
     lifetimes = _table_lifetimes(model, operations)
     for operation in operations:
-        response, (step_name, arguments) = operation.response, operation.steps[0]
+        response = operation.response
+        (step_name, arguments) = operation.steps[0]
         state = response.info.sqlstate if isinstance(response, StoreError) else ""
         already_exists = state == "42P07" or (
             step_name == "create_if_missing" and isinstance(response, Reply) and not response.commit_ts
@@ -120,7 +121,8 @@ def check_existence(model: ReferenceModel, operations: list[Operation], setup_ts
             begun = ended = int(match[2])
             intervals = lifetimes.get(match[1], [(setup_ts, FOREVER)])
         else:
-            begun, ended = operation.start_ts, operation.end_ts
+            begun = operation.start_ts
+            ended = operation.end_ts
             intervals = lifetimes.get(arguments[0], [])
         if already_exists:
             holds = any(created <= ended and dropped > begun for created, dropped in intervals)
@@ -156,7 +158,8 @@ class SerialRun:
     """Replays all operations in timestamp order, and compares the results with the clients' answers."""
 
     def __init__(self, model: ReferenceModel, operations: list[Operation], setup_ts: int) -> None:
-        self.model, self.setup_ts = model, setup_ts
+        self.model = model
+        self.setup_ts = setup_ts
         self.state = SerialState()
         self.operations = operations
 

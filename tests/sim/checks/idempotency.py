@@ -30,7 +30,9 @@ def check(model: ReferenceModel, key_histories: list[KeyHistory], retention_ms: 
 
 class _KeyChecker:
     def __init__(self, model: ReferenceModel, key_history: KeyHistory, retention_ms: int) -> None:
-        self.model, self.key_history, self.retention_ms = model, key_history, retention_ms
+        self.model = model
+        self.key_history = key_history
+        self.retention_ms = retention_ms
         # All commits under the key, oldest first, as (commit_ts, id, operation).
         self.commits = sorted(
             (model.committed[txn], txn, operation)

@@ -79,7 +79,8 @@ class LockMonitor:
         participant.locks.release = watched  # type: ignore[method-assign]
 
     def _watch_evaluations(self, name: str, participant: Participant) -> None:
-        evaluate, finish = participant.runner.evaluate, participant.finish
+        evaluate = participant.runner.evaluate
+        finish = participant.finish
 
         def watched_evaluate(active: ActiveTxn) -> None:
             self._check_planned_locks(name, participant, active)
@@ -159,7 +160,8 @@ class LockMonitor:
     # -- the wait-for graph
 
     def _watch_wounds(self, group: Group, participant: Participant) -> None:
-        send, epoch = participant.send, group.served_epoch
+        send = participant.send
+        epoch = group.served_epoch
 
         def watched(node: int, message: object) -> None:
             if isinstance(message, Wound):
@@ -281,7 +283,8 @@ def waits_for(locks: LockTable, waiter: Waiter) -> Iterator[tuple[bytes, bytes]]
         held = locks.held_by(requester.txn).get(resource)
         return mode if held is None else JOIN[held][mode]
 
-    own, wanted = locks.held_by(waiter.txn), {resource for resource, _ in waiter.requested}
+    own = locks.held_by(waiter.txn)
+    wanted = {resource for resource, _ in waiter.requested}
     queued: dict[Resource, list[tuple[Waiter, int]]] = {}
     for older in () if waiter.skips_queue else locks._waiters.values():
         if not older.skips_queue and older.priority >= waiter.priority:

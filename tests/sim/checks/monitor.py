@@ -55,7 +55,8 @@ class InvariantMonitor:
 
     def _watch_machine(self, group: Group) -> None:
         machine: Any = group.machine
-        apply, become_leader = machine.apply, machine.become_leader
+        apply = machine.apply
+        become_leader = machine.become_leader
         position = group.applied_slot
         epochs: set[int] = set()
 
@@ -79,7 +80,8 @@ class InvariantMonitor:
             self.clocks.leaderships += group.group == ORACLE_GROUP
             self.locks.on_lead(group)
 
-        machine.apply, machine.become_leader = watched_apply, watched_lead
+        machine.apply = watched_apply
+        machine.become_leader = watched_lead
 
     def _watch_snapshot_installs(self, driver: Driver) -> None:
         """Watches the new state machine that a replica gets when it installs another replica's store."""
@@ -96,7 +98,8 @@ class InvariantMonitor:
         enqueue = driver.timestamps.enqueue
 
         def watched(callback: Callable[[int], None]) -> None:
-            after, sent_at = self.max_issued_ts, cluster.timeline.now
+            after = self.max_issued_ts
+            sent_at = cluster.timeline.now
 
             def on_timestamp(ts: int) -> None:
                 self.model.on_timestamp(driver.node, ts, after, sent_at)
@@ -132,7 +135,8 @@ class InvariantMonitor:
 
     def _watch_ends(self, gateway: Gateway) -> None:
         """Records the gateway's read-only commits, which need not appear in any log."""
-        remember_outcome, ended = gateway.attempts.remember_outcome, gateway.interactive.on_ended
+        remember_outcome = gateway.attempts.remember_outcome
+        ended = gateway.interactive.on_ended
 
         def watched_end(txn: bytes, state: str, reason: str) -> None:
             if state == COMMITTED:

@@ -41,7 +41,8 @@ class PriorityMonitor:
             def answered(end: OpenTxnInfo | StoreError) -> None:
                 if isinstance(end, OpenTxnInfo) and not priority:
                     txn = ids.from_text(end.id)
-                    self.begun[txn], self._answered[txn] = sent_at, cluster.timeline.now
+                    self.begun[txn] = sent_at
+                    self._answered[txn] = cluster.timeline.now
                 callback(end)
 
             begin(user, priority, answered, *options)
@@ -50,7 +51,8 @@ class PriorityMonitor:
 
     def on_won(self, group: str, winner: bytes, loser: bytes) -> None:
         """Checks a shard's decision that `winner` is the older transaction."""
-        answered, begun = self._answered.get(loser), self.begun.get(winner)
+        answered = self._answered.get(loser)
+        begun = self.begun.get(winner)
         if answered is not None and begun is not None:
             count("older one met an interactive transaction at a lock")
             message = f"{group}: {winner.hex()} won a lock from {loser.hex()} but began {begun - answered} us later"

@@ -112,13 +112,18 @@ class ShardModel:
 
     def children(self) -> list[ShardModel]:
         """Derives the first states of a retired shard's children. It shares only the hash function with the product."""
-        first, half = self.model.initial_shards + 2 * int(self.group[1:]) - 1, len(self.slots) // 2
+        first = self.model.initial_shards + 2 * int(self.group[1:]) - 1
+        half = len(self.slots) // 2
         return [self._child(f"s{first}", self.slots[:half]), self._child(f"s{first + 1}", self.slots[half:])]
 
     def _child(self, group: str, slots: list[int]) -> ShardModel:
         child = ShardModel(self.model, group, slots)
-        child.born_ts, child.watermarks, child.version = self.split_ts, self.watermarks, self.version
-        child.tables, child.created, child.dropped = dict(self.tables), dict(self.created), dict(self.dropped)
+        child.born_ts = self.split_ts
+        child.watermarks = self.watermarks
+        child.version = self.version
+        child.tables = dict(self.tables)
+        child.created = dict(self.created)
+        child.dropped = dict(self.dropped)
         child.rows = {at: list(versions) for at, versions in self.rows.items() if child.owns(*at)}
         return child
 
@@ -156,7 +161,8 @@ class ShardModel:
 
     def _spill(self, entry: Spill) -> None:
         """Installs the rows at the spill's timestamp. The clients' answers show whether they stay hidden."""
-        locks, label = [(table, b"", X) for table in tables_of(entry)], f"{self.group}: {entry.txn.hex()}"
+        locks = [(table, b"", X) for table in tables_of(entry)]
+        label = f"{self.group}: {entry.txn.hex()}"
         require(entry.txn not in self.prepared, "4 atomicity", f"{label} spills after its prepare")
         self._check_locks(CommitTxn(entry.txn, entry.images, locks, [], entry.ts))
         self.spills.setdefault(entry.txn, []).append(entry)
@@ -206,7 +212,8 @@ class ShardModel:
             self.model.reservations[entry.txn] = range(self.version + 1, entry.ddl.version + 1)
 
     def _unprepare(self, entry: UnprepareTxn) -> None:
-        prepared, decided = self.prepared.pop(entry.txn, None), self.model.decisions.get(entry.txn)
+        prepared = self.prepared.pop(entry.txn, None)
+        decided = self.model.decisions.get(entry.txn)
         label = f"{self.group} takes back its vote for {entry.txn.hex()}"
         require(prepared is None or prepared.is_tentative, "4 atomicity", f"{label}, which was final")
         require(decided is None or not decided.commit, "4 atomicity", f"{label}, which is committed")

@@ -62,7 +62,8 @@ class SnapshotChecker:
     cluster: SimCluster  # set by the first `on_start`
 
     def __init__(self, model: ReferenceModel, rng: random.Random) -> None:
-        self.model, self.rng = model, rng
+        self.model = model
+        self.rng = rng
         self.reads: list[RecordedRead] = []
         self.answered = 0
         self._postponed: list[RecordedRead] = []
@@ -71,7 +72,8 @@ class SnapshotChecker:
     # -- recording reads
 
     def on_start(self, process: SimProcess) -> None:
-        driver, self.cluster = process.driver, process.node.cluster
+        driver = process.driver
+        self.cluster = process.node.cluster
         assert driver is not None, "a running node has a driver"
         begin = driver.gateway.reads.begin
 
@@ -121,7 +123,8 @@ class SnapshotChecker:
         gateway = driver.gateway
 
         def begin() -> None:
-            number, deadline = gateway._next_request_id(), driver.now + TIMEOUT_MS // TICK_MS
+            number = gateway._next_request_id()
+            deadline = driver.now + TIMEOUT_MS // TICK_MS
 
             def ended(ts: int, rows: Rows, error: StoreError | None, stale: int) -> None:
                 gateway.reads.running.pop(number, None)
@@ -166,7 +169,8 @@ class SnapshotChecker:
                 is_late = 0 < self.model.shards[name].split_ts < read.ts
                 require(not is_late, SPLITS, f"{name} was read at {read.ts}, which is after its split")
         sample = self.rng.sample(self.reads, min(MAX_AT_END, len(self.reads))) + self._postponed
-        before, self._is_at_end = self.answered, True
+        before = self.answered
+        self._is_at_end = True
         for read in sample:
             self.repeat_read(read, self.rng.choice(self.cluster.members()))
         for _ in range(20):

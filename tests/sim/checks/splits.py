@@ -17,7 +17,9 @@ from txstore.errors import StoreError
 
 def check_first_state(model: ReferenceModel, group: Group) -> None:
     """Compares a store that a split has just built with the model's."""
-    first, store, name = model.first_states.get(group.group), group.store, f"the new {group.group} on n{group.node}"
+    first = model.first_states.get(group.group)
+    store = group.store
+    name = f"the new {group.group} on n{group.node}"
     if first is not None and isinstance(store, SqliteEngine) and store.applied == 1:
         check_engine(first, store, name)
         require(store.watermarks.horizon == first.watermarks.horizon, SPLITS, f"{name} has another horizon")

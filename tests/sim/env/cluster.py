@@ -46,7 +46,8 @@ def draw_constants(rng: random.Random, profile: str) -> Constants:
 
     In the profile "late", outcomes expire too. In "disk", new segments begin often.
     """
-    expires, is_disk = profile == "late", profile == "disk"
+    expires = profile == "late"
+    is_disk = profile == "disk"
     if rng.random() < 0.2 and not expires and not is_disk:
         return Constants()
     return Constants(
@@ -96,7 +97,9 @@ class SimProcess:
         self.driver: Driver | None = None
         self.network: SimNetwork | None = None
         self._backlog: list[Callable[[], None]] = []
-        self._steps, self._ticket = 1, -1  # ticks in the next wake-up; the journal's ticket after the last one
+        # ticks in the next wake-up; the journal's ticket after the last one
+        self._steps = 1
+        self._ticket = -1
 
     def execute(self, callback: Callable[[], None]) -> None:
         if self.has_exited:
@@ -128,7 +131,8 @@ class SimProcess:
         assert self.node.journal is not None, "a running node has a journal"
         for _ in range(self._steps if not self.is_paused else 0):
             self.execute(self._tick)
-        before, self._ticket = self._ticket, self.node.journal.ticket
+        before = self._ticket
+        self._ticket = self.node.journal.ticket
         beat = self.node.cluster.timing.heartbeat
         self._steps = beat - self.driver.now % beat if self._ticket == before and self.driver is not None else 1
         self.node.cluster.timeline.at(TICK_MS * MS * self.node.tick_factor * self._steps, self.tick)
@@ -144,7 +148,8 @@ class SimProcess:
 
     def resume(self) -> None:
         self.is_paused = False
-        backlog, self._backlog = self._backlog, []
+        backlog = self._backlog
+        self._backlog = []
         for callback in backlog:
             self.execute(callback)
 
@@ -205,7 +210,8 @@ class SimNode:
 
     def _open(self, process: SimProcess, journal: SimJournal, records: dict[int, list[Any]]) -> None:
         self.boot += 1
-        self.process, self.journal = process, journal
+        self.process = process
+        self.journal = journal
         point = recovery_point_in(records)
         boundaries = [record for record in records.pop(NODE_CODE, []) if isinstance(record, SegmentBoundaries)]
         env = SimEnvironment(process, random.Random(self.rng.getrandbits(64)))
@@ -391,7 +397,8 @@ class SimCluster:
 
     def crash_soon(self, number: int) -> None:
         """Schedules a crash after the current turn. The turn's messages may or may not be sent first."""
-        process, rng = self.nodes[number].process, self.rng_for(number)
+        process = self.nodes[number].process
+        rng = self.rng_for(number)
         down_for = int(rng.uniform(0.05, self.network_faults.down_for) * SECOND)
 
         def crash() -> None:

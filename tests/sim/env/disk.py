@@ -136,7 +136,8 @@ class SimDisk(FileSystem):
         """Resets the state for a new process."""
         self._open.clear()
         self._failed = ""
-        self.crash_after, self.startup_crash_after = self.startup_crash_after, -1
+        self.crash_after = self.startup_crash_after
+        self.startup_crash_after = -1
         return 0
 
     def names(self, directory: Path) -> list[str]:
@@ -240,10 +241,12 @@ class SimDisk(FileSystem):
         return disk
 
     def lose_power(self) -> None:
-        rng, survival = self._rng, self._rng.choice(SURVIVALS)
+        rng = self._rng
+        survival = self._rng.choice(SURVIVALS)
         surviving: dict[str, SimFile] = {}
         for name in sorted({*self._durable, *self._cached}):
-            cached, durable = self._cached.get(name), self._durable.get(name)
+            cached = self._cached.get(name)
+            durable = self._durable.get(name)
             if cached is None or durable is None:
                 count("new directory entry at risk" if durable is None else "removed directory entry at risk")
                 if rng.random() < 0.5:
@@ -258,10 +261,12 @@ class SimDisk(FileSystem):
             if file.unsynced:
                 self._tear(file, survival)
             file.cached[:] = file.durable
-        self._cached, self._durable = surviving, dict(surviving)
+        self._cached = surviving
+        self._durable = dict(surviving)
 
     def _tear(self, file: SimFile, survival: str) -> None:
-        before, wanted = file.durable.rstrip(b"\0"), file.cached.rstrip(b"\0")
+        before = file.durable.rstrip(b"\0")
+        wanted = file.cached.rstrip(b"\0")
         start = file.unsynced[0][0]
         is_new = not any(file.durable[start:])  # otherwise the write overwrites earlier data
         file.lose(self._rng, survival)
@@ -273,7 +278,8 @@ class SimDisk(FileSystem):
 
     def flip(self, name: str, position: int) -> None:
         """Flips a bit while the node is down. `restore` undoes it."""
-        file, bit = self._cached[name], self._rng.randrange(8)
+        file = self._cached[name]
+        bit = self._rng.randrange(8)
         _flip(file, position, bit)
         self.flipped.append((file, position, bit))
 
@@ -306,7 +312,10 @@ class SimDisk(FileSystem):
         self.restore()
         self.free_space()
         self.reset_sync_delay()
-        self.fails, self.startup_crash_after, self.power_loss_at, self.is_power_loss_due = "", -1, "", False
+        self.fails = ""
+        self.startup_crash_after = -1
+        self.power_loss_at = ""
+        self.is_power_loss_due = False
 
 
 def _flip(file: SimFile, position: int, bit: int) -> None:

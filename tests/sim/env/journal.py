@@ -53,14 +53,18 @@ class WriteHistory:
         require(lost <= 0, "7 durable journal", f"{lost} records were reported as durable but are lost")
         is_same = found == [record for _, record in retained[: len(found)]]
         require(is_same, "7 durable journal", "a start read records that were never written, or out of order")
-        self.written, self.durable_count = retained[: len(found)], len(found)
+        self.written = retained[: len(found)]
+        self.durable_count = len(found)
 
 
 class SimJournal(Journal):
     """Implements the driver's `JournalWriter`. The constructor and `read` may raise Corrupt or OSError."""
 
     def __init__(self, process: SimProcess, disk: SimDisk, history: WriteHistory, rng: random.Random) -> None:
-        self._process, self._disk, self._history, self._rng = process, disk, history, rng
+        self._process = process
+        self._disk = disk
+        self._history = history
+        self._rng = rng
         self._waiting: tuple[list[bytes], int] | None = None  # the batch that the thread has taken
         self._due: tuple[list[bytes], int] | None = None
         self._is_crashing = False
@@ -105,7 +109,8 @@ class SimJournal(Journal):
             duration = self._sync_duration()
             self._process.later(duration, self._finish_write)
             if self._triggers_power_loss():
-                self._disk.power_loss_at, self._disk.is_power_loss_due = "", True
+                self._disk.power_loss_at = ""
+                self._disk.is_power_loss_due = True
                 self._process.later(self._rng.randrange(duration), self._cut_power)
 
     def _triggers_power_loss(self) -> bool:
@@ -142,7 +147,8 @@ class SimJournal(Journal):
 
     def _take(self) -> tuple[list[bytes], int] | None:
         """Returns the due batch once, and then None."""
-        work, self._due = self._due, None
+        work = self._due
+        self._due = None
         return work
 
     def _wait(self) -> bool:
@@ -232,7 +238,8 @@ class SimJournal(Journal):
         records = read_records(_read(self._disk.copy()))
         for code, group in driver.groups.items():
             applied = LogPosition(group.store.applied, group.store.epoch)
-            core, logs = type(group.log), with_child_base(records.get(code, []))
+            core = type(group.log)
+            logs = with_child_base(records.get(code, []))
             try:
                 config = driver.placement.configuration_of(group.group, group.store, logs)
                 core(driver.node, config, logs, random.Random(0), Timing(), False, applied)

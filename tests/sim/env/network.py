@@ -146,7 +146,9 @@ class SimNetwork:
     def _post(
         self, peer: int, items: list[tuple[int, Any]], loss_rate: float, duplicate_rate: float, delay_rate: float
     ) -> None:
-        rng, sender, network_faults = self._rng, self._process.node.number, self._cluster.network_faults
+        rng = self._rng
+        sender = self._process.node.number
+        network_faults = self._cluster.network_faults
         data = peer_codec.encode(items)
         self._cluster.hash_event(b"send", sender, data)
         if loss_rate and rng.random() < loss_rate:

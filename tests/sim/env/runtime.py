@@ -79,9 +79,11 @@ class SimEnvironment:
     def in_thread(self, job: Callable[[], Any], callback: Callable[[Any, BaseException | None], None]) -> None:
         def run() -> None:
             try:
-                result, error = job(), None
+                result = job()
+                error = None
             except Exception as raised:
-                result, error = None, raised
+                result = None
+                error = raised
             self._process.later(self._delay_rng.randint(10, 5 * MS), lambda: callback(result, error))
 
         slow = self._delay_rng.random() < 0.1

@@ -203,7 +203,9 @@ class _CorruptExecute:
     """Replaces a connection's `execute`, so that some statements hit a damaged page."""
 
     def __init__(self, execute: Any, rng: random.Random, on_corruption: Callable[[], None]) -> None:
-        self._execute, self._rng, self._on_corruption = execute, rng, on_corruption
+        self._execute = execute
+        self._rng = rng
+        self._on_corruption = on_corruption
 
     def __call__(self, sql: str, *arguments: Any, **kwargs: Any) -> Any:
         if sql.startswith("ROLLBACK") or self._rng.random() < 0.7:
@@ -219,7 +221,8 @@ class _SimStore(SqliteStore):
     """The base of both simulated stores. It lives in memory and reports each commit."""
 
     def __init__(self, stores: SimStores, group: str) -> None:
-        self._stores, self._group = stores, group
+        self._stores = stores
+        self._group = group
         super().__init__(None, clock=stopped_clock)  # type: ignore[call-arg]
 
     def _apply(self, sql: str, params: Sequence[Any] = ()) -> None:
@@ -254,7 +257,8 @@ class SimIncoming:
     """Implements `Incoming` of nodes/core/engine.py."""
 
     def __init__(self, stores: SimStores, group: str) -> None:
-        self._stores, self._group = stores, group
+        self._stores = stores
+        self._group = group
         self._content = bytearray()
 
     def write(self, offset: int, data: bytes) -> None:
@@ -275,8 +279,10 @@ class SimChild:
     """Implements `ChildStore` of nodes/core/engine.py."""
 
     def __init__(self, stores: SimStores, group: str, slots: range) -> None:
-        self.path, self.slots = "", slots
-        self._stores, self._group = stores, group
+        self.path = ""
+        self.slots = slots
+        self._stores = stores
+        self._group = group
         self._engine = ChildEngine(None, slots)
 
     def open(self, content: bytes) -> ChildEngine:

@@ -25,7 +25,9 @@ from tests.sim.workloads.operations import Operation, SerialState
 from txstore.errors import ConstraintViolation
 from txstore.protocol.requests import Reply
 
-INDEXES, FKEYS, SEQUENCES = "20 indexes", "21 foreign keys", "22 sequences"
+INDEXES = "20 indexes"
+FKEYS = "21 foreign keys"
+SEQUENCES = "22 sequences"
 
 State = dict[int, dict[tuple[Any, ...], list[Any]]]  # the rows of each table, by their keys
 
@@ -109,7 +111,8 @@ def _check_violations(model: ReferenceModel, operations: list[Operation]) -> Non
         for each in operations
         if isinstance(each.response, ConstraintViolation) and each.response.info.detail["table"] in _CONSTRAINT_KINDS
     ]
-    state, since = SerialState(), 0
+    state = SerialState()
+    since = 0
     for until, operation in [*sorted(committed, key=lambda pair: pair[0]), (FOREVER, None)]:
         for each in [each for each in unexplained if since <= each.end_ts and each.start_ts < until]:
             if _violates(each, copy.deepcopy(state)):

@@ -24,9 +24,13 @@ if TYPE_CHECKING:
 SEEDS = range(2, 1 << 62, 3)  # these have a shop beside the faults of their profile, in which many requests fail
 BUSY_SEEDS = range(1_000_000_000, 1 << 62)  # these have the profile "shop", with few faults and many more requests
 NOTE_SEEDS = range(2_000, BUSY_SEEDS[0], 4)  # these add many interactive transactions with deferred checks
-OWNERS, ORDERS, STOCK, KINDS = 4, 6, 8, 30
+OWNERS = 4
+ORDERS = 6
+STOCK = 8
+KINDS = 30
 MAILS = "abcde"
-PAGE_ROWS, NOTE_CLIENTS = 2, 60
+PAGE_ROWS = 2
+NOTE_CLIENTS = 60
 INDEXES = (["UNIQUE", "stock_once"], ["UNIQUE", "stock_once"], *(["", f"stock_{number}"] for number in range(6)))
 
 Step = tuple[str, list[Any]]
@@ -57,7 +61,8 @@ class ShopMix:
 
     def orphans(self) -> list[Steps]:
         """An owner leaves while orders come, and returns."""
-        rng, owner = self.rng, self.rng.randrange(OWNERS)
+        rng = self.rng
+        owner = self.rng.randrange(OWNERS)
         orders: list[Steps] = [
             [(rng.choice(("order", "order", "move_order", "save_order")), [rng.randrange(ORDERS + 4), owner])]
             for _ in range(3)
@@ -66,7 +71,8 @@ class ShopMix:
 
     def deferred(self) -> list[Steps]:
         """A note may come before its order, and go after it."""
-        rng, id = self.rng, self.rng.randrange(ORDERS + 4)
+        rng = self.rng
+        id = self.rng.randrange(ORDERS + 4)
         inserts: Steps = [("note", [id, id]), ("order", [id, rng.randrange(OWNERS)])]
         deletes: Steps = [("remove", ["orders", id]), ("remove", ["notes", id])]
         return [inserts[: rng.randint(1, 2)], deletes[: rng.randint(1, 2)]]
@@ -105,7 +111,8 @@ class ShopMix:
         return [[change], *([self._stock_step()] for _ in range(8))]
 
     def _stock_step(self) -> Step:
-        id, kind = self.rng.randrange(STOCK + 2), self.rng.randrange(KINDS)
+        id = self.rng.randrange(STOCK + 2)
+        kind = self.rng.randrange(KINDS)
         update: Step = ("set_kind", [id, kind])
         others: Steps = [("stock", [id, kind]), ("remove", ["stock", id]), ("kind", [id]), ("restock", [kind])]
         return self.rng.choice((update, update, update, *others))
@@ -131,7 +138,8 @@ class NoteClient(SessionClient):
     """Adds notes, while others remove their orders and bring them back."""
 
     def _step(self) -> Step:
-        rng, order = self.rng, self.rng.randrange(ORDERS + 1)
+        rng = self.rng
+        order = self.rng.randrange(ORDERS + 1)
         note: Step = ("note", [rng.randrange(20, 999), order])
         return rng.choices((note, ("remove", ["orders", order]), ("order", [order, 0])), (8, 2, 1))[0]
 
@@ -160,10 +168,12 @@ class Shop:
             self.simulation._until_committed(rows + [("stock", [id, id]) for id in range(STOCK)])
 
     def plan(self, within: int) -> None:
-        rng, at = self.rng, self.simulation.schedule.at
+        rng = self.rng
+        at = self.simulation.schedule.at
         bursts, within = (60, FAULT_PHASE) if self.simulation.profile == "shop" else (rng.randint(6, 12), within // 2)
         for _ in range(bursts if self.is_enabled else 0):
-            burst, spread = rng.randint(0, within), rng.choice((1, 5, 40, 100))
+            burst = rng.randint(0, within)
+            spread = rng.choice((1, 5, 40, 100))
             for steps in ShopMix(rng).draw():
                 at(burst + rng.randint(0, spread * MS), "request of the shop", partial(self._request, steps))
             if rng.random() < 0.2:
@@ -172,8 +182,10 @@ class Shop:
             at(rng.randint(0, FAULT_PHASE), "interactive transaction with notes", partial(self._begin, NoteClient))
 
     def _request(self, steps: Steps) -> None:
-        simulation, rng = self.simulation, self.rng
-        node, choice = rng.choice(simulation.cluster.members()), rng.random()
+        simulation = self.simulation
+        rng = self.rng
+        node = rng.choice(simulation.cluster.members())
+        choice = rng.random()
         reads_rows = all(
             step_name in READS and step_name != "perks" for step_name, _ in steps
         )  # the past is read with today's views

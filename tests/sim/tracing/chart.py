@@ -37,7 +37,9 @@ def heading(nodes: int) -> str:
 
 def _lines(steps: Iterable[ChartEvent]) -> Iterator[str]:
     heartbeats = _Heartbeats()
-    shown, counted_at, columns = 0, 0, 0
+    shown = 0
+    counted_at = 0
+    columns = 0
     before = 0
     for step in steps:
         if len(step.node_states) != columns:
@@ -53,7 +55,8 @@ def _lines(steps: Iterable[ChartEvent]) -> Iterator[str]:
         if step.is_heartbeat:
             heartbeats.add(step)
             continue
-        shown, before = shown + 1, step.at
+        shown = shown + 1
+        before = step.at
         yield _line(step.at, _drawing(step), step.group, _text(step))
     if heartbeats:
         yield heartbeats.line(before)
@@ -95,7 +98,8 @@ class _Heartbeats:
 
     def _clear(self) -> None:
         self._from: Counter[tuple[int, str]] = Counter()
-        self._count, self._lost = 0, 0
+        self._count = 0
+        self._lost = 0
         self._last: ChartEvent | None = None
 
     def __bool__(self) -> bool:

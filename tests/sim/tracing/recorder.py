@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
     from tests.sim.workloads.operations import Operation
 
-UP, DOWN, PAUSED = "up", "down", "paused"
+UP = "up"
+DOWN = "down"
+PAUSED = "paused"
 LATE = 2 * MS  # normal delays are shorter
 HEARTBEATS = ("Heartbeat", "HeartbeatReply", "NodeHeartbeat", "AnnouncementsRequest")
 
@@ -62,7 +64,8 @@ class Recorder:
         self._network_faults: dict[str, Any] = {}
 
     def attach(self, simulation: Simulation) -> None:
-        self._simulation, self._cluster = simulation, simulation.cluster
+        self._simulation = simulation
+        self._cluster = simulation.cluster
         self._cluster.recorder = self
         simulation.schedule.on_done = self._poll
         timeline = self._cluster.timeline
@@ -112,7 +115,8 @@ class Recorder:
 
     def _message(self, sender: int, peer: int, items: list[tuple[int, Any]], labels: list[str], lost: bool) -> None:
         for code, message in items:
-            group, heartbeat = target(code), type(message).__name__ in HEARTBEATS
+            group = target(code)
+            heartbeat = type(message).__name__ in HEARTBEATS
             text = formatting.format_message(group, message)
             self._append(text, sender, to=peer, group=group, labels=tuple(labels), is_lost=lost, is_heartbeat=heartbeat)
 

@@ -26,10 +26,8 @@ def idle(simulation: Simulation) -> None:
 
     That gateway then writes to the idle shards, and every request must commit.
     """
-    idle_node, busy_shard = (
-        simulation.rng.choice(simulation.cluster.members()),
-        simulation.rng.randint(1, simulation.shards),
-    )
+    idle_node = simulation.rng.choice(simulation.cluster.members())
+    busy_shard = simulation.rng.randint(1, simulation.shards)
     others = [node for node in simulation.cluster.members() if node != idle_node]
     accounts: dict[bool, list[int]] = {True: [], False: []}
     for account in range(ACCOUNTS):

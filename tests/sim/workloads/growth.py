@@ -39,7 +39,9 @@ class Growth:
     """Does nothing in other seeds."""
 
     def __init__(self, simulation: Simulation) -> None:
-        self.simulation, self.model, self.rng = simulation, simulation.model, simulation.rng
+        self.simulation = simulation
+        self.model = simulation.model
+        self.rng = simulation.rng
         self.is_enabled = simulation.seed in SEEDS
         self._faults: FaultInjector | None = None
         self._long_work: Callable[[], None] | None = None
@@ -54,7 +56,8 @@ class Growth:
     def during_setup(self) -> Iterator[None]:
         """All requests of the setup must succeed, although a shard may split and nodes may join. The retired shard may
         then grow old enough to be deleted during the faults, or while a node is away."""
-        simulation, rng = self.simulation, self.rng
+        simulation = self.simulation
+        rng = self.rng
         if not self.is_enabled:
             yield
             return
@@ -77,7 +80,9 @@ class Growth:
         self._long_work = long_work
         if not self.is_enabled:
             return
-        simulation, rng, self._faults = self.simulation, self.rng, faults
+        simulation = self.simulation
+        rng = self.rng
+        self._faults = faults
         events = [("split", self._split)] * rng.randint(1, 3)
         if faults is not None and len(simulation.cluster.nodes) > len(NODES):
             events += [("move", self._move)] * rng.randint(1, 4)
@@ -133,7 +138,8 @@ class Growth:
         self._begin_split(self.rng.choice([*live, *live[-2:]]))
 
     def _begin_split(self, shard: str) -> None:
-        rng, faults = self.rng, self._faults
+        rng = self.rng
+        faults = self._faults
         if self._is_over:
             return
         self._splitting.append(shard)
@@ -188,7 +194,8 @@ class Growth:
 
     def _move_replica(self, group: str, orders: int) -> None:
         """Orders one move after the other. With so few nodes, most go to a former member. Many are refused."""
-        cluster, rng = self.simulation.cluster, self.rng
+        cluster = self.simulation.cluster
+        rng = self.rng
         if self._is_over or not orders or self._faults is None:
             return
         voters = next((each.members_of(group) for each in cluster.drivers()), ())

@@ -39,7 +39,8 @@ class HistoricalReads:
         """Sometimes submits read-only steps as a historical read, and returns whether it did."""
         if any(step_name not in READS for step_name, _ in steps) or self.rng.random() >= SHARE:
             return False
-        node, timeout_ms = self.rng.choice(self.simulation.cluster.members()), self.rng.choice((400, 1500, 4000))
+        node = self.rng.choice(self.simulation.cluster.members())
+        timeout_ms = self.rng.choice((400, 1500, 4000))
         self._read(steps, node, timeout_ms, self._draw())
         return True
 

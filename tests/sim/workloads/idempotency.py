@@ -71,12 +71,14 @@ class IdempotencyWorkload:
     def plan_stale(self, commit_group: str, leader: int, seconds: float) -> None:
         """Binds keys elsewhere while the commit group's old leader is isolated, then sends it repeats and status
         requests."""
-        rng, others = self.rng, [node for node in self.simulation.cluster.members() if node != leader]
+        rng = self.rng
+        others = [node for node in self.simulation.cluster.members() if node != leader]
         for _ in range(rng.randint(1, 3)):
             key_history = self._new_key()
             while ids.commit_group_of_key(ids.key_of(key_history.key), 3) != commit_group:
                 key_history.key = str(UUID(int=rng.getrandbits(128)))
-            steps, begin = self._addition(), rng.uniform(0.1, 0.6) * seconds
+            steps = self._addition()
+            begin = rng.uniform(0.1, 0.6) * seconds
             self._at(int(begin * SECOND), partial(self._submit, key_history, steps, False, rng.choice(others)))
             for _ in range(rng.randint(1, 4)):
                 when = int(rng.uniform(begin, seconds) * SECOND)
@@ -94,7 +96,8 @@ class IdempotencyWorkload:
 
     def _plan_key(self, key_history: KeyHistory, begin: int) -> None:
         rng = self.rng
-        steps, locked = self.simulation.mix.draw(), rng.random() < 0.3
+        steps = self.simulation.mix.draw()
+        locked = rng.random() < 0.3
         for _ in range(rng.randint(1, 4)):
             variant = self.simulation.mix.draw() if rng.random() < 0.1 else steps
             delay = int(rng.choice((0, rng.uniform(0, 0.05), rng.uniform(0, SPAN_S))) * SECOND)
@@ -119,7 +122,8 @@ class IdempotencyWorkload:
 
     def _plan_fenced(self, key_history: KeyHistory, retention_s: float) -> None:
         """Fences a key twice. The second fence restarts the retention period."""
-        steps, again = self._addition(), self.rng.uniform(0.3, 0.9) * retention_s
+        steps = self._addition()
+        again = self.rng.uniform(0.3, 0.9) * retention_s
         self._at(SECOND, partial(self._look_up, key_history, True))
         self._at(int(again * SECOND), partial(self._look_up, key_history, True))
         for second in self._retry_times(retention_s - 1, retention_s + again + 2):

@@ -82,7 +82,8 @@ class Interleavings:
         simulation.check_engines()
 
     def _run_phases(self) -> None:
-        simulation, network_faults = self.simulation, self.simulation.cluster.network_faults
+        simulation = self.simulation
+        network_faults = self.simulation.cluster.network_faults
         self.serial = SerialStore(simulation.shards)
         try:
             for node in simulation.cluster.nodes.values():
@@ -267,7 +268,8 @@ class Interleavings:
         """Runs the transactions serially. Returns the possible answers of each, and the final rows.
 
         Each shard reports only its first error, so this tries every map that the round has had."""
-        retired, results = self.simulation.model.retired, dict.fromkeys(order, NOTHING)
+        retired = self.simulation.model.retired
+        results = dict.fromkeys(order, NOTHING)
         for splits in range(self._earlier_splits, len(retired) + 1):
             self.serial.use(ShardMap(self.simulation.shards, tuple(sorted(retired[:splits]))))
             outcomes = self.serial.run(case.setup)

@@ -33,7 +33,8 @@ from txstore.protocol import ids
 from txstore.protocol.messages import COMMIT, ROLLBACK, ROLLBACK_TO, RUN, SAVEPOINT, TxnRequest
 from txstore.protocol.requests import OpenTxnInfo, Reply, Statement
 
-NAMES, TIMEOUT_MS = "abcd", 1_500
+NAMES = "abcd"
+TIMEOUT_MS = 1_500
 SQL = {
     "create": "CREATE TABLE {table} (id SERIAL PRIMARY KEY, v INT, w INT DEFAULT 0)",
     "drop": "DROP TABLE {table}",
@@ -53,7 +54,8 @@ SQL = {
     "search": "SELECT * FROM {table} WHERE v = 1 ORDER BY id",
 }
 DDL = ("create", "drop", "rename", "truncate", "add", "add", "add", "remove", "index", "index", "copy", "increment")
-WRITES, READS = ("insert", "insert", "update", "update", "delete", "draw"), ("scan", "search")
+WRITES = ("insert", "insert", "update", "update", "delete", "draw")
+READS = ("scan", "search")
 OUTDATED = ("42P01", "42P07", "42703")  # a client draws its statements for a schema that may change meanwhile
 
 Actor = Generator[int | tuple[int, Callable[[Gateway, Any], None]], Any, Any]
@@ -127,7 +129,8 @@ class MigrationWorkload:
     """Has a simulation of its own. `seen` counts how the migrations have ended."""
 
     def __init__(self, seed: int, profile: str) -> None:
-        self.simulation, self.rng = Simulation(seed, profile), random.Random(f"{seed} {profile} migrations")
+        self.simulation = Simulation(seed, profile)
+        self.rng = random.Random(f"{seed} {profile} migrations")
         self.cluster, self.model = self.simulation.cluster, self.simulation.model
         self.seen = Counter[str]()
         self._numbers = itertools.count(1)
@@ -160,7 +163,8 @@ class MigrationWorkload:
 
     def _resume(self, actor: Actor, response: Any) -> None:
         try:
-            action, pending = actor.send(response), [actor]
+            action = actor.send(response)
+            pending = [actor]
         except StopIteration:
             return
 
@@ -179,7 +183,8 @@ class MigrationWorkload:
 
     def _draw(self, kinds: tuple[str, ...], earlier: list[Step]) -> Step:
         """Draws a statement that is likely to succeed after the `earlier` ones, and often has the same table."""
-        rng, tables = self.rng, dict[str, Table]()
+        rng = self.rng
+        tables = dict[str, Table]()
         for step in [*(step for _, steps in self._history() for step in steps), *earlier]:
             with suppress(KeyError):
                 step.apply(tables)
@@ -191,7 +196,8 @@ class MigrationWorkload:
         return Step(kind, free if kind == "create" else name, next(self._numbers), rng.choice(others))
 
     def _submit(self, steps: list[Step], timeout_ms: int = TIMEOUT_MS) -> Operation:
-        node, sqls = self.rng.choice(self.cluster.members()), [("schema", [each.sql]) for each in steps]
+        node = self.rng.choice(self.cluster.members())
+        sqls = [("schema", [each.sql]) for each in steps]
         self._requests.append((self.simulation.submit(sqls, node, timeout_ms=timeout_ms, locked=False), steps))
         return self._requests[-1][0]
 
@@ -217,7 +223,8 @@ class MigrationWorkload:
             request = TxnRequest(0, id, op, 0, list(statements), name, TIMEOUT_MS)
             return node, lambda gateway, callback: gateway.interactive.handle(request, callback)
 
-        steps, txn = list[Step](), ids.from_text(id)
+        steps = list[Step]()
+        txn = ids.from_text(id)
         for _ in range(self.rng.randint(2, 8)):
             step = self._draw(self.rng.choice((DDL, WRITES + READS)), steps)
             if (yield call(SAVEPOINT, f"s{len(steps)}")) != []:
@@ -275,7 +282,8 @@ class MigrationWorkload:
         for name in self._replay():
             for kinds in (READS, ("add",), ("insert", "draw"), READS):
                 self._run_alone([Step(kind, name, next(self._numbers)) for kind in kinds])
-        tables, entries = self._replay(), self.model.shards["s0"].live_tables()
+        tables = self._replay()
+        entries = self.model.shards["s0"].live_tables()
         expected = {*tables, *(name for each in tables.values() for name in each.indexes)}
         found = {each.name for each in entries if each.kind == TABLE or each.name.startswith("i")}
         require(found == expected, "4 atomicity", f"the catalog has {found} instead of {expected}")
@@ -289,7 +297,8 @@ class MigrationWorkload:
         require(len(set(drawn)) == len(drawn), STRICT, f"the sequence gave a value twice: {sorted(drawn)}")
 
     def _check_end(self, txn: bytes, steps: list[Step]) -> None:
-        end, is_committed = self._ends.get(txn), txn in self.model.committed
+        end = self._ends.get(txn)
+        is_committed = txn in self.model.committed
         self._check_error(end, steps)
         has_ddl = any(each.kind in DDL for each in steps)
         if has_ddl and isinstance(end, Reply) and not end.commit_ts:  # such as the TRUNCATE of an empty table

@@ -30,7 +30,8 @@ class NodeReplacement:
         self._commands: list[MembershipCommand] = []
 
     def plan(self) -> None:
-        rng, schedule = self.simulation.schedule.rng, self.simulation.schedule
+        rng = self.simulation.schedule.rng
+        schedule = self.simulation.schedule
         schedule.at(int(rng.uniform(0, 4) * SECOND), "replace a node", self._begin)
 
     def grow(self, *newcomers: int) -> None:
@@ -53,8 +54,10 @@ class NodeReplacement:
         return MembershipCommand(ADD, newcomer, descriptor=NodeDescriptor(newcomer, b"i%d" % newcomer, "", newcomer))
 
     def _begin(self) -> None:
-        cluster, rng = self.simulation.cluster, self.simulation.schedule.rng
-        leaving, newcomer = rng.choice(cluster.members()), max(cluster.nodes) + 1
+        cluster = self.simulation.cluster
+        rng = self.simulation.schedule.rng
+        leaving = rng.choice(cluster.members())
+        newcomer = max(cluster.nodes) + 1
         self.leaving.append(leaving)
         if rng.random() < 0.5:
             cluster.decommission(leaving)
@@ -71,7 +74,8 @@ class NodeReplacement:
 
     def _send_command(self) -> None:
         """Sends the next command to a random node, and repeats it until it is recorded."""
-        cluster, rng = self.simulation.cluster, self.simulation.schedule.rng
+        cluster = self.simulation.cluster
+        rng = self.simulation.schedule.rng
         if not self._commands:
             return
         command = self._commands[0]

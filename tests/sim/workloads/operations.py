@@ -227,7 +227,8 @@ def _replay_sum(state: SerialState) -> tuple[list[list[Any]], int]:
 
 def _replay_create(state: SerialState, name: str) -> tuple[list[list[Any]], int]:
     assert name not in state.tables, "a table was created twice"
-    state.tables[name], state.added[name] = {}, []
+    state.tables[name] = {}
+    state.added[name] = []
     return [], 0
 
 
@@ -346,7 +347,8 @@ class OperationMix:
         """Returns a transfer with both accounts and the ledger entry on one shard."""
         shard = self.rng.choice(sorted(self.by_shard))
         local_accounts = self.by_shard[shard]
-        source, target = self.rng.choice(local_accounts), self.rng.choice(local_accounts)
+        source = self.rng.choice(local_accounts)
+        target = self.rng.choice(local_accounts)
         amount = self.rng.randint(1, 9)
         entry_id = self.next_entry_id(shard)
         return [

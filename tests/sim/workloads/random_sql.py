@@ -65,7 +65,8 @@ def draw_table(rng: random.Random, name: str, shards: int) -> Table:
     first = rng.choice(list(_KEY_TYPES))
     numbers = list(range(1, 1 + KEYS))
     if rng.random() < 0.35:  # all rows on one shard
-        first, numbers = "BIGINT", [n for n in range(1, 60) if shard_of(n, shards) == 1][:KEYS]
+        first = "BIGINT"
+        numbers = [n for n in range(1, 60) if shard_of(n, shards) == 1][:KEYS]
     keys["k0"] = [_KEY_TYPES[first].format(number) for number in numbers]
     columns.append(f"k0 {first}")
     width = rng.choice((1, 1, 2, 2, 3))
@@ -135,7 +136,8 @@ class SqlGenerator:
 
         Each inserts under the other's prefix, or under its own. In that case different prefixes do not conflict.
         """
-        rng, names = self.rng, list(table.keys)
+        rng = self.rng
+        names = list(table.keys)
         width = rng.randint(1, len(names) - 1)
         one = [self._value(table, column) for column in names[:width]]
         last = [value for value in table.keys[names[width - 1]] if value != one[-1]]
@@ -205,7 +207,8 @@ class SqlGenerator:
         targets = self.rng.choice(("*", "*", "count(*)", f"count(*), sum({number})", f"max({number})"))
         tail = ""
         if self.rng.random() < 0.15:
-            targets, tail = f"{number}, count(*)", f" GROUP BY {number}"
+            targets = f"{number}, count(*)"
+            tail = f" GROUP BY {number}"
         elif targets == "*" and self.rng.random() < 0.2:
             tail = f" ORDER BY {', '.join(table.keys)} LIMIT 2"
         if targets == "*" and self.rng.random() < 0.25:
@@ -228,7 +231,8 @@ class SqlGenerator:
 
     def _by_key(self, table: Table, kind: str) -> Condition:
         """Compares key columns with one or two values. A prefix may be followed by a range."""
-        rng, names = self.rng, list(table.keys)
+        rng = self.rng
+        names = list(table.keys)
         if kind != "key":
             names = table.shard_by if kind == "shard" else names[: rng.randint(1, len(names) - 1)]
         key_values = {column: self._value(table, column) for column in names}
@@ -251,7 +255,8 @@ class SqlGenerator:
         """Sometimes constrains a column a second time: to the same value, to other values, or to NULL."""
         column = self.rng.choice(list(key_values))
         again = f"{column} IN ({self._value(table, column)}, {self._value(table, column)})"
-        same, nothing = f"{column} = {key_values[column]}", f"{column} IN (NULL, NULL)"
+        same = f"{column} = {key_values[column]}"
+        nothing = f"{column} IN (NULL, NULL)"
         return self.rng.choice(([], [], [same], [again], [again], [nothing]))
 
     def _returning(self) -> str:

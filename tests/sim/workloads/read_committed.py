@@ -32,7 +32,8 @@ class ReadCommittedWorkload(ScriptedWorkload):
         super().__init__(seed, rounds, pauses)
         self._pairs = 0
         self._settled: list[set[int]] = [set(), set()]  # the acknowledged children of each parent that never move
-        self._counted, self._maybe_counted = Counter[int](), Counter[int]()
+        self._counted = Counter[int]()
+        self._maybe_counted = Counter[int]()
 
     def run(self) -> None:
         cluster = self.simulation.cluster
@@ -84,7 +85,8 @@ class ReadCommittedWorkload(ScriptedWorkload):
 
     def _read_twice(self, txn: SqlTransaction, parent: int) -> Script:
         sql = f"SELECT id, n FROM child WHERE parent = {parent} ORDER BY id"
-        first, second = (yield from self._rows(txn, sql)), (yield from self._rows(txn, sql))
+        first = yield from self._rows(txn, sql)
+        second = yield from self._rows(txn, sql)
         txn.send(COMMIT)
         yield from self._response(txn)
         require(first == second, INVARIANT, f"a serializable transaction has read {first} and then {second}")

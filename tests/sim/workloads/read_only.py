@@ -34,7 +34,8 @@ class ReadOnlyClient(SessionClient):
         self.reads_lists = rng.random() < 0.5
 
     def _step(self) -> tuple[str, list[Any]]:
-        rng, account = self.rng, self.rng.choice(self.hot)
+        rng = self.rng
+        account = self.rng.choice(self.hot)
         if self.reads_lists:
             row = account % ROWS
             return rng.choice((("items", [row]), ("value", [row]), ("read_all", []), ("read_set", [row])))
@@ -108,7 +109,9 @@ class ReadOnlyWorkload:
 
     def _fence_one(self, is_too_old: bool) -> str:
         """Fences a reader during or after its commit, checks that both get the same outcome, and returns it."""
-        simulation, rng, until = self.simulation, self._rng, self.simulation.sessions.until
+        simulation = self.simulation
+        rng = self._rng
+        until = self.simulation.sessions.until
         for _ in range(TRIES):
             reader = self._reader()
             reader.script = [("read", [account]) for account in rng.sample(range(ACCOUNTS), 3)]

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 TIMEOUT_MS = 1_500
 SAVEPOINT_NAMES = ("a", "b")
 ACTIONS = {RUN: "runs", COMMIT: "commits", ROLLBACK: "rolls back", SAVEPOINT: "saves", ROLLBACK_TO: "rolls back to"}
-NOT_OPEN, NOT_AVAILABLE = "25P01", "55P03"
+NOT_OPEN = "25P01"
+NOT_AVAILABLE = "55P03"
 MAX_CLAIMED = 3
 SHORT_LIFETIME_MS = 15_000
 FENCED = "8 progress of the fenced"
@@ -83,7 +84,8 @@ class SessionWorkload:
 
     def _look_up_or_fence(self) -> None:
         """Asks for the status of a recent transaction, open or not, or fences it."""
-        rng, txn_ids = self._lookup_rng, [each.id for each in self.clients if each.id]
+        rng = self._lookup_rng
+        txn_ids = [each.id for each in self.clients if each.id]
         if txn_ids:
             members = self.simulation.cluster.members()
             self.simulation.look_up_status(
@@ -93,10 +95,8 @@ class SessionWorkload:
     def look_up_soon(self, txn: bytes) -> None:
         """Sometimes asks for a transaction's status while it is being decided."""
         if self._lookup_rng.random() < 0.6:
-            node, delay = (
-                self._lookup_rng.choice(self.simulation.cluster.members()),
-                self._lookup_rng.randint(1_000, 12_000),
-            )
+            node = self._lookup_rng.choice(self.simulation.cluster.members())
+            delay = self._lookup_rng.randint(1_000, 12_000)
             send = partial(self.simulation.look_up_status, txn, False, node)
             self.simulation.cluster.timeline.at(delay, send)
 
@@ -130,7 +130,9 @@ class SessionClient:
     """Runs one interactive transaction from its begin to its final answer."""
 
     def __init__(self, simulation: Simulation, rng: random.Random, number: int) -> None:
-        self.simulation, self.rng, self.number = simulation, rng, number
+        self.simulation = simulation
+        self.rng = rng
+        self.number = number
         self.id = ""
         self.begun_at = 0
         self.node = rng.choice(simulation.cluster.members())
@@ -211,7 +213,8 @@ class SessionClient:
 
     def _large_step(self, number: int) -> tuple[str, list[Any]]:
         """Returns a write of many rows, or one that deletes or inserts a row that the client may have written."""
-        rng, inserted = self.rng, [arguments[0] for step_name, arguments in self.steps if step_name == "insert_entry"]
+        rng = self.rng
+        inserted = [arguments[0] for step_name, arguments in self.steps if step_name == "insert_entry"]
         entry_id = FAULT_IDS * 3 + 1_000 * self.number + 100 * (number + 1) + self.seq
         steps: Steps = [
             ("range_update", [INITIAL_BALANCE + rng.randint(-3, 10)]),
@@ -222,7 +225,8 @@ class SessionClient:
         return rng.choice(steps)
 
     def _step(self) -> tuple[str, list[Any]]:
-        rng, account = self.rng, self.rng.choice(self.hot)
+        rng = self.rng
+        account = self.rng.choice(self.hot)
         already_read = [each for each in self.hot if each in self.balances_read]
         if already_read and rng.random() < 0.6:
             account = rng.choice(already_read)
@@ -247,10 +251,12 @@ class SessionClient:
         if not self.steps:
             self._request(ROLLBACK)
             return
-        number, steps = len(simulation.operations), list(self.steps)
+        number = len(simulation.operations)
+        steps = list(self.steps)
         operation = Operation(number, steps, self.node, locked=True, timeout_ms=TIMEOUT_MS)
         operation.opened_at = self.begun_at
-        operation.start_ts, operation.begun_at = simulation.max_acknowledged_ts, simulation.cluster.timeline.now
+        operation.start_ts = simulation.max_acknowledged_ts
+        operation.begun_at = simulation.cluster.timeline.now
         operation.txns = [ids.from_text(self.id)]
         simulation.monitor.by_txn[operation.txns[0]] = operation
         simulation.operations.append(operation)
@@ -352,7 +358,8 @@ class SessionClient:
             self._request(ROLLBACK)
 
     def _on_end(self, end: Any) -> None:
-        operation, simulation = self.operation, self.simulation
+        operation = self.operation
+        simulation = self.simulation
         assert operation is not None, "a committing client has an operation"
         operation.responded_at = simulation.cluster.timeline.now
         if isinstance(end, StoreError) and end.info.sqlstate == NOT_OPEN and end.info.outcome == UNKNOWN:

@@ -28,7 +28,9 @@ def main() -> int:
     parser.add_argument("--only", choices=KINDS, help="run only this kind of round")
     arguments = parser.parse_args()
     programs.put_on_path()
-    counts, failures, started = Counter[str](), 0, time.monotonic()
+    counts = Counter[str]()
+    failures = 0
+    started = time.monotonic()
     kinds = [arguments.only] if arguments.only else KINDS
     rounds = ((seed, kind) for seed in itertools.count(arguments.seed) for kind in kinds)
     with database_pair(TINY_LIMITS, HISTORY_KEPT_MS) as databases:

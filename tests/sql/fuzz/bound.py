@@ -15,7 +15,8 @@ class JoinGenerator(QueryGenerator):
 
 class RowWriteGenerator(WriteGenerator):
     def statement(self) -> str:
-        gen, key = self._gen, [name for each in self._table.indexes if each.is_primary for name in each.keys]
+        gen = self._gen
+        key = [name for each in self._table.indexes if each.is_primary for name in each.keys]
         if gen.chance(0.3):
             return self._searching()
         if key and self._contents[self._table.name] and gen.chance(0.6):
@@ -35,7 +36,8 @@ class RowWriteGenerator(WriteGenerator):
 
     def _save(self, key: list[str]) -> str:
         """Most columns keep their values."""
-        gen, row = self._gen, self._rng.choice(self._contents[self._table.name])
+        gen = self._gen
+        row = self._rng.choice(self._contents[self._table.name])
         old = {each.name: gen.argument(value) for each, value in zip(self._table.columns, row, strict=True)}
         new = {each.name: value for each, value in zip(self._columns, self._row(), strict=True) if each.name not in key}
         sets = ", ".join(f"{name} = {value if gen.chance(0.3) else old[name]}" for name, value in new.items())

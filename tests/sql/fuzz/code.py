@@ -16,7 +16,8 @@ from tests.sql import reloading
 from tests.sql.differential import DatabasePair, PostgresClient, difference
 from tests.sql.fuzz.rounds import MismatchError
 
-STATEMENTS, KEYS = 60, 14
+STATEMENTS = 60
+KEYS = 14
 TABLES = {
     "a": "id INT PRIMARY KEY, u INT UNIQUE, v INT",
     "b": "id INT PRIMARY KEY, u INT REFERENCES a ON DELETE {action}, v INT",
@@ -58,8 +59,11 @@ class CodeRound:
     NAME = "code"
 
     def __init__(self, databases: DatabasePair, seed: int) -> None:
-        self.counts, self.script = Counter[str](), list[str]()
-        self._databases, self._seed, self._rng = databases, seed, random.Random(seed)
+        self.counts = Counter[str]()
+        self.script = list[str]()
+        self._databases = databases
+        self._seed = seed
+        self._rng = random.Random(seed)
         self._sessions: list[PostgresClient] = []
 
     def run(self) -> None:
@@ -101,7 +105,8 @@ class CodeRound:
         return theirs.error
 
     def _schema(self) -> list[str]:
-        rng, script = self._rng, []
+        rng = self._rng
+        script = []
         for name, columns in TABLES.items():
             script.append(
                 f"CREATE TABLE {name} ({columns.format(action=rng.choice(['CASCADE', 'SET NULL', 'NO ACTION']))})"
@@ -122,7 +127,8 @@ class CodeRound:
         return script
 
     def _body(self, length: int) -> str:
-        rng, parts = self._rng, []
+        rng = self._rng
+        parts = []
         for kind in rng.choices(["read", "write", "if", "loop", "lock", "handler"], [8, 6, 2, 2, 1, 4], k=length):
             if kind == "read":
                 parts.append(f"n := coalesce(({self._fill(rng.choice(READS), 0.7)}), n + 1);")

@@ -14,7 +14,9 @@ class FeedCopy:
     """Begins with the `rows` that the table has now. `key` has the positions of the primary key's columns, if any."""
 
     def __init__(self, client: Cluster, table: str, rows: Sequence[list[Any]], key: list[int]) -> None:
-        self._client, self._rows, self._key = client, rows, key
+        self._client = client
+        self._rows = rows
+        self._key = key
         self._position = client.changes(table).position
 
     def drop_key(self) -> None:
@@ -26,10 +28,12 @@ class FeedCopy:
         has to their current names. Raises StoreError, or ValueError if a change does not fit the copy."""
         rows = [{at: row[at] for at in columns} for row in self._rows]
         has_key = self._key and columns.keys() >= set(self._key)
-        position, resolved = self._position, 0
+        position = self._position
+        resolved = 0
         while resolved < ts:
             page = self._client.changes(table, after=position, limit=PAGE_CHANGES)
-            position, resolved = page.position, page.resolved
+            position = page.position
+            resolved = page.resolved
             for change in page.changes:
                 old, new = (
                     None if row is None else {at: row[name] for at, name in columns.items()}

@@ -18,7 +18,8 @@ class MigrationRound(Round):
     def _execute(self) -> None:
         self._set_up()
         while self.counts.total() < STATEMENTS:
-            ts, before = self._now(), self._table_states()
+            ts = self._now()
+            before = self._table_states()
             self._apply("BEGIN")
             self._migrate()
             self._compare_from_outside(before)
@@ -28,7 +29,8 @@ class MigrationRound(Round):
             self._write()
 
     def _migrate(self) -> None:
-        rng, names = self._rng, ["s0"]
+        rng = self._rng
+        names = ["s0"]
         steps = (self._alter, self._add_column, self._create_or_drop, self._write, self._query)
         self._apply("SAVEPOINT s0")
         for step in range(1, rng.randint(3, 12)):
@@ -46,7 +48,8 @@ class MigrationRound(Round):
         return self._change_schema(self._schemas.change(*self._rng.choices(tables + tables[-1:] * 2, k=2)))
 
     def _add_column(self) -> bool:
-        name, column = self._rng.choice(self._base_tables()).name, f"c{1000 + len(self.script)}"
+        name = self._rng.choice(self._base_tables()).name
+        column = f"c{1000 + len(self.script)}"
         is_added = self._change_schema(f"ALTER TABLE {name} ADD {column} INT DEFAULT {self._rng.randrange(5)}")
         return is_added and not self._apply(f"UPDATE {name} SET {column} = {column} + 1").error
 
@@ -70,7 +73,8 @@ class MigrationRound(Round):
 
     def _read_again(self) -> None:
         """Leaves out most comparisons within a transaction, because each is a step that could hide a fault."""
-        old, self._tables = self._tables, read_tables(self._databases.theirs)
+        old = self._tables
+        self._tables = read_tables(self._databases.theirs)
         for table in self._base_tables():
             self._contents[table.name] = sorted(self._rows_of(table).rows, key=repr)
             if self._databases.ours.transaction is None or (table != old.get(table.name) and self._rng.random() < 0.4):

@@ -39,7 +39,8 @@ class QueryGenerator:
     """Makes one statement. If it `has_parameters`, `finish` turns some of its values into parameters."""
 
     def __init__(self, rng: random.Random, tables: dict[str, Table], has_parameters: bool) -> None:
-        self.rng, self.tables = rng, list(tables.values())
+        self.rng = rng
+        self.tables = list(tables.values())
         self._has_parameters = has_parameters
         self._values: list[Any] = []
         self._aliases = 0
@@ -81,7 +82,9 @@ class QueryGenerator:
         return Item(f"({sql.format(item.sql, other.sql, self._predicate(self.rng.choice(items)))})", item.kind)
 
     def _predicate(self, item: Item) -> str:
-        sql, kind, no = item.sql, item.kind, "NOT " * self.chance(0.2)
+        sql = item.sql
+        kind = item.kind
+        no = "NOT " * self.chance(0.2)
         tests = [
             *[lambda: f"{sql} {self.rng.choice(OPERATORS)} {self.value(kind)}"] * 5,
             lambda: f"{self.value(kind)} {self.rng.choice(OPERATORS)} {sql}",
@@ -110,7 +113,8 @@ class QueryGenerator:
         return f" {sign} ".join(self.rng.sample(operands, 2))
 
     def condition(self, source: Source, depth: int) -> str:
-        items, roll = source.items, self.rng.random()
+        items = source.items
+        roll = self.rng.random()
         if roll < 0.25 and source.hints:
             return self.rng.choice(source.hints)
         if roll < 0.6:
@@ -123,8 +127,10 @@ class QueryGenerator:
         return self._sublink(items, depth - 1)
 
     def _sublink(self, items: list[Item], depth: int) -> str:
-        no, left = "NOT " * self.chance(0.35), [self.expression(items) for _ in range(self.rng.choice((1, 1, 1, 2)))]
-        outer, roll = items if self.chance(0.4) else [], self.rng.random()
+        no = "NOT " * self.chance(0.35)
+        left = [self.expression(items) for _ in range(self.rng.choice((1, 1, 1, 2)))]
+        outer = items if self.chance(0.4) else []
+        roll = self.rng.random()
         if roll < 0.35:
             return f"{no}EXISTS ({self.query(depth, items).sql})"
         if roll < 0.8:
@@ -135,7 +141,8 @@ class QueryGenerator:
 
     def scalar(self, depth: int, outer: list[Item], kind: Kind) -> Item:
         source = self.joined(depth, self.rng.choice((1, 1, 1, 2)))
-        item, rest = self.of_kind(source.items, kind), f"FROM {source.sql}{self.where(source, depth, outer)}"
+        item = self.of_kind(source.items, kind)
+        rest = f"FROM {source.sql}{self.where(source, depth, outer)}"
         if kind.has_min and self.chance(0.5):
             call = self.rng.choice(("min", "max", "count") if kind == INT else ("min", "max"))
             return Item(f"(SELECT {call}({item.sql}) {rest})", kind)
@@ -153,7 +160,8 @@ class QueryGenerator:
         return f"a{self._aliases}"
 
     def table(self, table: Table) -> Source:
-        alias, hints = self.alias(), []
+        alias = self.alias()
+        hints = []
         items = [Item(f"{alias}.{each.name}", each.kind) for each in (*table.columns, *table.indexed())]
         for index in table.indexes:
             keys = [
@@ -166,7 +174,8 @@ class QueryGenerator:
         return Source(f"{table.name} AS {alias}", items, hints)
 
     def derived(self, query: Query, lateral: str = "") -> Source:
-        alias, names = self.alias(), [f"c{at}" for at in range(len(query.kinds))]
+        alias = self.alias()
+        names = [f"c{at}" for at in range(len(query.kinds))]
         items = [Item(f"{alias}.{name}", kind) for name, kind in zip(names, query.kinds, strict=True)]
         return Source(f"{lateral}({query.sql}) AS {alias} ({', '.join(names)})", items)
 
@@ -181,7 +190,8 @@ class QueryGenerator:
     def joined(self, depth: int, count: int) -> Source:
         if count == 1:
             return self.source(depth)
-        keyword, split = self.rng.choice(JOINS), self.rng.randint(1, count - 1)
+        keyword = self.rng.choice(JOINS)
+        split = self.rng.randint(1, count - 1)
         left = self.joined(depth, split)
         is_lateral = keyword in ("JOIN", "LEFT JOIN") and self.chance(0.3)
         right = self.source(depth, left.items * is_lateral) if split == count - 1 else self.joined(depth, count - split)
@@ -202,7 +212,8 @@ class QueryGenerator:
         """The queries of WITH count as tables afterwards."""
         ctes = []
         for _ in range(self.rng.choice((0, 0, 0, 0, 0, 0, 1, 2))):
-            query, name = self.query(1), self.alias()
+            query = self.query(1)
+            name = self.alias()
             columns = [Column(f"c{at}", kind.types[0]) for at, kind in enumerate(query.kinds)]
             hint = self.rng.choice(("", "MATERIALIZED ", "NOT MATERIALIZED "))
             ctes.append(f"{name} ({', '.join(each.name for each in columns)}) AS {hint}({query.sql})")
@@ -218,7 +229,8 @@ class QueryGenerator:
             query = Query(f"({left.sql}) {self.rng.choice(SET_OPERATIONS)} ({right.sql})", left.kinds)
             return self._ordered(query) if self.chance(0.3) else query
         source = self.joined(depth, self.rng.choice((1, 1, 2, 2, 2, 3) if is_top else (1, 1, 1, 2)))
-        targets, rest = self._targets(source, depth, kinds), f"FROM {source.sql}{self.where(source, depth, outer)}"
+        targets = self._targets(source, depth, kinds)
+        rest = f"FROM {source.sql}{self.where(source, depth, outer)}"
         shape = self.rng.choice([self._plain] * 7 + [self._grouped] * 2 + [self._windowed, self._distinct])
         query = shape(source, targets, rest, not kinds)
         is_open = not query.is_ordered and self.chance(0.55 if is_top else 0.2)
@@ -246,7 +258,8 @@ class QueryGenerator:
         return self._ordered(_select("DISTINCT ON (1) ", targets, rest))
 
     def _aggregate(self, source: Source) -> Item:
-        item, number = self.expression(source.items), self.of_kind(source.items, self.rng.choice((INT, INT, NUMERIC)))
+        item = self.expression(source.items)
+        number = self.of_kind(source.items, self.rng.choice((INT, INT, NUMERIC)))
         calls = [Item("count(*)", INT), Item(f"count({'DISTINCT ' * self.chance(0.4)}{item.sql})", INT)]
         calls += [Item(f"{self.rng.choice(('min', 'max'))}({item.sql})", item.kind)] * item.kind.has_min
         call = self.rng.choice([*calls, Item(f"sum({number.sql})", NUMERIC)])

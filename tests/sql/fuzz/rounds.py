@@ -66,7 +66,9 @@ class Round:
     def __init__(self, databases: DatabasePair, seed: int) -> None:
         self.counts = Counter[str]()
         self.script: list[str] = []
-        self._databases, self._seed, self._rng = databases, seed, random.Random(seed)
+        self._databases = databases
+        self._seed = seed
+        self._rng = random.Random(seed)
         self._schemas = SchemaGenerator(self._rng)
         self._tables: dict[str, Table] = {}
         self._contents: Contents = {}
@@ -105,7 +107,8 @@ class Round:
         return QueryGenerator(self._rng, self._tables, has_parameters=self._rng.random() < 0.4)
 
     def _set_up(self) -> None:
-        rng, schemas = self._rng, self._schemas
+        rng = self._rng
+        schemas = self._schemas
         for sql in TYPES:
             self._define(sql)
         for _ in range(rng.randint(2, 4)):
@@ -145,7 +148,8 @@ class Round:
         return self._count("query", theirs)
 
     def _write(self) -> bool:
-        gen, table = self._gen(), self._rng.choice(self._base_tables())
+        gen = self._gen()
+        table = self._rng.choice(self._base_tables())
         if len(self._contents[table.name]) < 4 and self._databases.ours.transaction is None:
             self._fill(table)
         elif len(self._contents[table.name]) > 80:
@@ -165,7 +169,8 @@ class Round:
         self._compare_contents(self._base_tables())
 
     def _transaction(self) -> None:
-        rng, names = self._rng, ["s0"]
+        rng = self._rng
+        names = ["s0"]
         self._apply("BEGIN")
         self._apply("SAVEPOINT s0")
         for step in range(1, rng.randint(3, 9)):
@@ -190,7 +195,8 @@ class Round:
     # -- comparisons
 
     def _define(self, sql: str, shard_by: str = "") -> QueryOutcome:
-        ts, before = self._now(), self._table_states()
+        ts = self._now()
+        before = self._table_states()
         ours = self._databases.ours.query(sql + shard_by)
         if ours.error != REFUSED or not DOCUMENTED.search(ours.message):
             self.script.append(sql + shard_by)

@@ -110,7 +110,8 @@ class SchemaGenerator:
         """Returns CREATE TABLE, and the clause that only the store gets."""
         rng = self._rng
         columns = [Column(self._name("c"), rng.choice(INT.types)), *(self._column() for _ in range(rng.randint(2, 5)))]
-        parts, shard_by = list(map(self._definition, columns)), ""
+        parts = list(map(self._definition, columns))
+        shard_by = ""
         if rng.random() < 0.1:
             storage = rng.choice(("STORED", "STORED", "VIRTUAL")) if columns[0].type != "amount" else "STORED"
             parts.append(f"{self._name('c')} INT GENERATED ALWAYS AS ({columns[0].name} * 2) {storage}")
@@ -122,7 +123,8 @@ class SchemaGenerator:
         return f"CREATE TABLE {self._name('t')} ({', '.join(parts)})", shard_by
 
     def index(self, table: Table) -> str:
-        rng, columns = self._rng, self._some([each for each in table.columns if not each.is_generated], 3)
+        rng = self._rng
+        columns = self._some([each for each in table.columns if not each.is_generated], 3)
         nulls = " NULLS NOT DISTINCT" * (rng.random() < 0.2)
         if rng.random() < 0.15:
             timing = "" if any(each.kind in NOT_DEFERRABLE for each in columns) else rng.choice(TIMINGS)
@@ -144,7 +146,8 @@ class SchemaGenerator:
 
     def foreign_key(self, child: Table, parent: Table) -> str:
         """Returns an index instead, if the child has no columns that fit a key of the parent."""
-        rng, child_columns = self._rng, [each for each in child.columns if not each.is_generated]
+        rng = self._rng
+        child_columns = [each for each in child.columns if not each.is_generated]
         keys = [each.keys for each in parent.indexes if each.is_unique and each.is_immediate and not each.condition]
         taken = {name for each in child.references if each.parent == parent.name for name in each.columns}
         child_columns = [
@@ -166,8 +169,10 @@ class SchemaGenerator:
 
     def change(self, table: Table, other: Table) -> str:
         """Returns a change of a table that may have rows. The first column always stays."""
-        rng, column = self._rng, self._rng.choice(table.columns)
-        alter, index = f"ALTER TABLE {table.name}", rng.choice([each.name for each in table.indexes] or ["absent"])
+        rng = self._rng
+        column = self._rng.choice(table.columns)
+        alter = f"ALTER TABLE {table.name}"
+        index = rng.choice([each.name for each in table.indexes] or ["absent"])
         return rng.choice(
             [
                 lambda: self.index(table),

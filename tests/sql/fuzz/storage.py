@@ -27,7 +27,8 @@ class StorageRound(Round):
     NAME = "storage"
 
     def _execute(self) -> None:
-        rng, names = self._rng, list(SAMPLES)[self._seed % CYCLE :: CYCLE]
+        rng = self._rng
+        names = list(SAMPLES)[self._seed % CYCLE :: CYCLE]
         for sql in (*TYPES, *USER_TYPES):
             self._define(sql)
         types = [*map(Type, names), Type(rng.choice(names), is_array=True), Type(rng.choice(list(LONG)))]
@@ -65,7 +66,9 @@ class StorageRound(Round):
 
     def _write_rows(self, table: str, type: Type) -> None:
         rng = self._rng
-        one, other, n = type.value(rng, LONG_SHARE), type.value(rng, LONG_SHARE), rng.randrange(6)
+        one = type.value(rng, LONG_SHARE)
+        other = type.value(rng, LONG_SHARE)
+        n = rng.randrange(6)
         rows = f"INSERT INTO {table} (k, n) VALUES {self._rows(type, 5)} ON CONFLICT"
         search = f"n > {n}" if self._fails_late(type) else f"k = {one}"
         writes = (
@@ -81,7 +84,8 @@ class StorageRound(Round):
         self._compare_contents([self._tables[table]])
 
     def _search(self, table: str, type: Type) -> None:
-        column, sign = self._rng.choice("kv"), self._rng.choice(("=", "=", "<", ">="))
+        column = self._rng.choice("kv")
+        sign = self._rng.choice(("=", "=", "<", ">="))
         queries = (
             f"SELECT * FROM {table} WHERE {column} {sign} {type.value(self._rng, LONG_SHARE)}",
             f"SELECT a.n, b.* FROM {table} AS a JOIN {table} AS b ON a.v = b.{column} WHERE a.n < 3",
@@ -90,7 +94,9 @@ class StorageRound(Round):
 
     def _index(self, table: str, type: Type) -> None:
         """Tries the column itself and expressions, until the method takes one."""
-        rng, method, column = self._rng, self._rng.choice(("btree", *METHODS)), self._rng.choice("kvv")
+        rng = self._rng
+        method = self._rng.choice(("btree", *METHODS))
+        column = self._rng.choice("kvv")
         keys = [column, f"(coalesce({column}, k))", f"({_EXPRESSIONS.get(method, 'lower({}::text)').format(column)})"]
         unique = "UNIQUE " * (method == "btree" and rng.random() < 0.3)
         rest = " INCLUDE (v)" * (method in ("btree", "gist", "spgist") and rng.random() < 0.3)
@@ -100,7 +106,9 @@ class StorageRound(Round):
                 return
 
     def _alter(self, table: str, type: Type) -> None:
-        rng, alter, new = self._rng, f"ALTER TABLE {table}", f"c{len(self.script)}"
+        rng = self._rng
+        alter = f"ALTER TABLE {table}"
+        new = f"c{len(self.script)}"
         value = type.value(rng, LONG_SHARE)
         changes = (
             [f"{alter} ADD {new} {type} {rng.choice(('UNIQUE', f'NOT NULL DEFAULT {value}'))}"],
@@ -117,7 +125,8 @@ class StorageRound(Round):
 
     def _check_with_clock(self) -> None:
         """A CHECK validates a row only when it is written."""
-        rng, clock = self._rng, self._rng.choice(CLOCKS)
+        rng = self._rng
+        clock = self._rng.choice(CLOCKS)
         self._define(f"CREATE TABLE dated (n INT UNIQUE, at DATE CHECK (coalesce(at < {clock}, false)))")
         self._apply("INSERT INTO dated SELECT n, make_date(2000 + n, 1, 1) FROM generate_series(0, 5) AS n")
         for write in ("UPDATE dated SET at = at + 1", "UPDATE dated SET n = n + 11", "DELETE FROM dated"):
@@ -136,7 +145,8 @@ class StorageRound(Round):
         for table in self._base_tables():
             self._check(f"SELECT n, md5(t::text) FROM {table.name} AS t")
             for index in table.indexes:
-                rest, key = f"FROM {table.name} WHERE {index.condition or 'true'}", index.keys[0]
+                rest = f"FROM {table.name} WHERE {index.condition or 'true'}"
+                key = index.keys[0]
                 listing = f"SELECT DISTINCT format('%L::%s', {key}, format_type(pg_typeof({key}), -1)) {rest}"
                 for (value,) in self._databases.theirs.query(f"{listing} ORDER BY 1 LIMIT 2").rows:
                     self._apply(f"SELECT n {rest} AND {key} = {value}")

@@ -17,14 +17,18 @@ Contents = dict[str, list[list[Any]]]  # the rows of each table
 
 class WriteGenerator:
     def __init__(self, gen: QueryGenerator, table: Table, contents: Contents) -> None:
-        self._gen, self._rng, self._table, self._contents = gen, gen.rng, table, contents
+        self._gen = gen
+        self._rng = gen.rng
+        self._table = table
+        self._contents = contents
         self._columns = [each for each in table.columns if not each.is_generated]
         self._target = gen.table(table)
         self._into = f"INSERT INTO {self._target.sql} ({', '.join(each.name for each in self._columns)})"
 
     def statement(self) -> str:
         kinds = [self._insert] * 5 + [self._update] * 5 + [self._delete] * 2 + [self._merge] * 2
-        sql, gen = self._rng.choice(kinds)(), self._gen
+        sql = self._rng.choice(kinds)()
+        gen = self._gen
         if gen.chance(0.5):
             return sql
         item = gen.expression(self._target.items)
@@ -62,7 +66,8 @@ class WriteGenerator:
         if self._gen.chance(0.65):
             return f"{self._into} {self._values(self._rng.choice((1, 1, 2, 4)))}{self._on_conflict()}"
         source = self._gen.derived(self._gen.query(1, kinds=[each.kind for each in self._columns]))
-        targets, conflict = ", ".join(each.sql for each in source.items), self._on_conflict()
+        targets = ", ".join(each.sql for each in source.items)
+        conflict = self._on_conflict()
         if conflict or len(self._contents[self._table.name]) > 40:
             return f"{self._into} SELECT {targets} FROM {source.sql} ORDER BY {targets} LIMIT 6{conflict}"
         other = self._gen.joined(0, self._rng.choice((1, 1, 2)))
@@ -70,7 +75,8 @@ class WriteGenerator:
         return f"{self._into} SELECT {targets} FROM {other.sql}{self._gen.where(other, 1)}"
 
     def _on_conflict(self) -> str:
-        gen, unique = self._gen, [each for each in self._table.indexes if each.is_unique]
+        gen = self._gen
+        unique = [each for each in self._table.indexes if each.is_unique]
         # If the clause covers a deferrable key and an immediate one, the outcome depends on their order.
         deferrable = [set(each.keys) for each in unique if not each.is_immediate]
         is_mixed = 0 < len(deferrable) < len(unique)
@@ -87,11 +93,14 @@ class WriteGenerator:
         return f"{head} DO UPDATE SET {self._assignments(items)}{condition}"
 
     def _assignments(self, items: list[Item]) -> str:
-        gen, alias, found = self._gen, self._target.sql.split()[-1], []
+        gen = self._gen
+        alias = self._target.sql.split()[-1]
+        found = []
         constrained = {each.name for each in self._table.indexed(only_unique=True)}
         constrained |= {name for key in self._table.references for name in key.columns}
         for column in self._rng.sample(self._columns, min(len(self._columns), self._rng.choice((1, 1, 2)))):
-            ref, value = f"{alias}.{column.name}", self._value(column)
+            ref = f"{alias}.{column.name}"
+            value = self._value(column)
             if column.name in constrained:
                 if column.kind in (INT, NUMERIC) and gen.chance(0.6):
                     value = f"CASE WHEN {ref} < 10 THEN {ref} + 12 ELSE {ref} END"
@@ -112,7 +121,8 @@ class WriteGenerator:
         return source, f"{key.sql} = {source.items[0].sql}"
 
     def _search(self, keyword: str, is_narrow: bool) -> str:
-        gen, target = self._gen, self._target
+        gen = self._gen
+        target = self._target
         narrow = [gen.condition(target, 1)] * is_narrow
         if gen.chance(0.3):
             other = gen.joined(1, self._rng.choice((1, 1, 2)))
@@ -133,7 +143,8 @@ class WriteGenerator:
 
     def _merge(self) -> str:
         """A table with a unique index gets only one kind of action, because one could make room for another."""
-        gen, target = self._gen, self._target
+        gen = self._gen
+        target = self._target
         source, join_qual = self._join_source()
         both = Source("", target.items + source.items)
         values = [gen.of_kind(source.items, each.kind).sql for each in self._columns]

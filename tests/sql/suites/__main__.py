@@ -38,7 +38,8 @@ def tally(name: str, outcomes: Iterator[Outcome]) -> Counter[str]:
     """A difference is known by its file and a hash of its statement, because lines move between releases."""
     groups = tomllib.loads(KNOWN_DIFFERENCES.read_text())
     reasons = {id: f"differs: {reason}" for reason, files in groups.items() for id in files.get(name, "").split()}
-    counts, started = Counter[str](), time.monotonic()
+    counts = Counter[str]()
+    started = time.monotonic()
     with (LOGS / f"{name}.log").open("w", buffering=1) as log:
         for verdict, subject, detail in outcomes:
             id = hashlib.sha256(subject.encode()).hexdigest()[:6]
@@ -67,7 +68,9 @@ def main() -> int:
     parser.add_argument("--source", type=Path, help="src/test of PostgreSQL's source code, instead of Debian's package")
     parser.add_argument("--permutations", type=int, default=6, help="how many to run of each isolation file")
     arguments = parser.parse_args()
-    folder, statements, permutations = arguments.source or source.fetch(), Counter[str](), Counter[str]()
+    folder = arguments.source or source.fetch()
+    statements = Counter[str]()
+    permutations = Counter[str]()
     programs.put_on_path()
     LOGS.mkdir(parents=True, exist_ok=True)
     os.environ[KEEP_PRIORITY] = "1"  # otherwise long statements time out on a busy host

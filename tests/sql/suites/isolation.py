@@ -76,7 +76,8 @@ class History(NamedTuple):
 
 
 def parse(text: str) -> Spec:
-    spec, session = Spec(), ""
+    spec = Spec()
+    session = ""
     tokens = (each.strip('"') for each in _TOKEN.findall(text) if each)
     for token in tokens:
         if token == "session":
@@ -138,7 +139,8 @@ def _execute(spec: Spec, permutation: list[str], database: Database) -> History:
     transactions: dict[str, list[Transaction]] = {name: [] for name in names}
 
     def send(step: SpecStep) -> None:
-        session, txns = sessions[step.session], transactions[step.session]
+        session = sessions[step.session]
+        txns = transactions[step.session]
         for sql in step.statements:
             if session.is_idle:
                 txns.append(Transaction(step.session, time.monotonic()))
@@ -146,7 +148,8 @@ def _execute(spec: Spec, permutation: list[str], database: Database) -> History:
             txns[-1].ended = time.monotonic()
 
     with ExitStack() as stack:
-        threads, futures = {name: stack.enter_context(ThreadPoolExecutor(1)) for name in names}, []
+        threads = {name: stack.enter_context(ThreadPoolExecutor(1)) for name in names}
+        futures = []
         for step in (*spec.first, *(spec.steps[name] for name in permutation), *spec.last):
             futures.append(threads[step.session].submit(send, step))
             wait(futures, BLOCKED_S)
@@ -191,7 +194,8 @@ def serial_difference(spec: Spec, ours: History, postgres: Database) -> str:
 
 
 def _compare_outcomes(spec: Spec, permutation: list[str], ours: History, postgres: Database) -> Outcome:
-    subject, replies = " ".join(permutation), ours.replies()
+    subject = " ".join(permutation)
+    replies = ours.replies()
     if refusals := [each for each in replies if each.is_refusal]:
         return Outcome(REFUSED, subject, refusals[0].message)
     _set_up(spec, postgres)
@@ -217,7 +221,8 @@ def _compare_outcomes(spec: Spec, permutation: list[str], ours: History, postgre
 
 def run(path: Path, store: Database, postgres: Database, count: int) -> Iterator[Outcome]:
     """Runs a fixed sample of at most `count` permutations. A file that lists none means all."""
-    spec, failure = parse(path.read_text()), SuiteReply()
+    spec = parse(path.read_text())
+    failure = SuiteReply()
     sessions = [list(names) for _, names in itertools.groupby(spec.steps, lambda name: spec.steps[name].session)]
     permutations = spec.permutations or list(_interleavings(sessions))
     is_partial = _leave_out_refused(spec, store)

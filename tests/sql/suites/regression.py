@@ -29,7 +29,8 @@ from tests.sql.suites.sessions import (
 )
 from txstore.protocol.lexer import split_statements, tokenize
 
-CASCADED, SKIPPED = "follows from an earlier refusal", "not sent (plans, psql's variables)"
+CASCADED = "follows from an earlier refusal"
+SKIPPED = "not sent (plans, psql's variables)"
 
 _TEMPORARY = re.compile(r"^(create\s+(?:or\s+replace\s+)?)temp(?:orary)?\s+(?!.*\bon commit\b)", re.I | re.S)
 _FROM_QUERY = re.compile(r"create\s+table\s+([\w.]+)\s*(?:\([\w\s,]*\))?\s*\bas\b(?!.*with no data)(.*)", re.I | re.S)
@@ -49,14 +50,17 @@ class Statement(NamedTuple):
 
 def statements(script: str, folder: Path) -> Iterator[Statement]:
     """Splits a script as psql does, and leaves out psql's own commands. COPY gets a file's data through STDIN."""
-    lines, text, file = iter(script.splitlines(keepends=True)), "", None
+    lines = iter(script.splitlines(keepends=True))
+    text = ""
+    file = None
     for line in lines:
         if named := re.match(r"\\set filename :abs_srcdir '/(data/.*)'", line):
             file = folder / named[1]
         line = re.sub(r"\\g(set|x|exec|desc)?\b[^']*$", ";\n", line)
         text += "" if line.startswith("\\") else line
         while ";" in line and (span := _first_statement(text)):
-            sql, text = text[span[0] : span[1]].replace("\\;", ";"), text[span[1] + 1 :]
+            sql = text[span[0] : span[1]].replace("\\;", ";")
+            text = text[span[1] + 1 :]
             if file and "FROM :'filename'" in sql:
                 yield Statement(sql.replace(":'filename'", "STDIN"), file.read_text())
             elif re.search(r"\bcopy\b.*\bfrom\s+stdin", sql, re.I | re.S):
@@ -74,7 +78,9 @@ def _copy_data(script: str) -> tuple[str, str]:
 
 
 def _first_statement(text: str) -> tuple[int, int] | None:
-    tokens, depth, before = tokenize(text), 0, ""
+    tokens = tokenize(text)
+    depth = 0
+    before = ""
     for lexeme, start, _ in tokens:
         depth += (lexeme == "(" or (before, lexeme) == ("begin", "atomic")) - (
             lexeme == ")" or (before, lexeme) == (";", "end")
@@ -96,7 +102,9 @@ def _is_ordered(sql: str) -> bool:
 
 class RegressionRun:
     def __init__(self, store: SuiteSession, shadow: SuiteSession, control: SuiteSession) -> None:
-        self._store, self._shadow, self._control = store, shadow, control
+        self._store = store
+        self._shadow = shadow
+        self._control = control
 
     def run(self, statement: Statement) -> Iterator[Outcome]:
         sql = _TEMPORARY.sub(r"\1", statement.sql)
@@ -120,7 +128,8 @@ class RegressionRun:
         return [f"CREATE TABLE {found[1]} ({columns.rows[0][0] or ''})", f"INSERT INTO {found[1]} {found[2]}"]
 
     def _compare(self, sql: str, data: str) -> Outcome:
-        ours, control = self._store.query(sql, data), self._control.query(sql, data)
+        ours = self._store.query(sql, data)
+        control = self._control.query(sql, data)
         shadow = self._run_on_shadow(sql, data, ours)
         if ours.is_refusal:
             return Outcome(EQUAL if ours == control else REFUSED, sql, ours.message)

@@ -12,7 +12,9 @@ from psycopg.pq import DiagnosticField, ExecStatus, TransactionStatus
 from tests.support.cluster import drop_everything
 from txstore.client import Cluster
 
-EQUAL, REFUSED, DIFFERENT = "equal", "refused", "DIFFERENT"
+EQUAL = "equal"
+REFUSED = "refused"
+DIFFERENT = "DIFFERENT"
 FIRST_USER_OID = 16384
 FAILING_SQL = "SELECT 1 / 0"
 # These statements show or choose a plan. The store has other plans, so nobody gets them.
@@ -66,7 +68,8 @@ class SuiteSession:
 
     def query(self, sql: str, data: str = "") -> SuiteReply:
         """`data` is for COPY FROM STDIN. Of several statements, the last one or the failing one gives the reply."""
-        connection, copied = self._connection.pgconn, []
+        connection = self._connection.pgconn
+        copied = []
         connection.nonblocking = 0
         result = connection.exec_(sql.encode())
         while result.status in (ExecStatus.COPY_IN, ExecStatus.COPY_OUT):

@@ -36,7 +36,9 @@ class Inputs:
     """Holds the inputs of one transaction. A retry gets the same ones, because it has the same seed."""
 
     def __init__(self, txn: Transaction, size: Size, seed: int) -> None:
-        self._txn, self._size, self._rng = txn, size, random.Random(seed)
+        self._txn = txn
+        self._size = size
+        self._rng = random.Random(seed)
         self._w, self._d = self._rng.randint(1, size.warehouses), self._rng.choice(DISTRICTS)
 
     def _skewed(self, mask: int, count: int) -> int:
@@ -56,7 +58,10 @@ class Inputs:
         return found[(len(found) - 1) // 2][0]
 
     def new_order(self) -> None:
-        txn, rng, w, d = self._txn, self._rng, self._w, self._d
+        txn = self._txn
+        rng = self._rng
+        w = self._w
+        d = self._d
         customer = self._skewed(1023, self._size.customers)
         lines = [(self._skewed(8191, self._size.items), self._warehouse(0.01)) for _ in range(rng.randint(5, 15))]
         lines[-1] = (0, w) if rng.random() < 0.01 else lines[-1]
@@ -80,7 +85,10 @@ class Inputs:
             txn.execute("INSERT INTO order_line VALUES ($1, $2, $3, $4, $5, $6, NULL, $7, $8, $9)", line)
 
     def payment(self) -> None:
-        txn, w, d, amount = self._txn, self._w, self._d, Decimal(self._rng.randint(100, 500_000)) / 100
+        txn = self._txn
+        w = self._w
+        d = self._d
+        amount = Decimal(self._rng.randint(100, 500_000)) / 100
         ((first,),) = txn.query("UPDATE warehouse SET w_ytd = w_ytd + $2 WHERE w_id = $1 RETURNING w_name", [w, amount])
         receive = "UPDATE district SET d_ytd = d_ytd + $3 WHERE d_w_id = $1 AND d_id = $2 RETURNING d_name"
         ((second,),) = txn.query(receive, [w, d, amount])
@@ -93,7 +101,9 @@ class Inputs:
         )
 
     def order_status(self) -> None:
-        txn, w, d = self._txn, self._w, self._d
+        txn = self._txn
+        w = self._w
+        d = self._d
         key = [w, d, self._customer(w, d)]
         txn.execute(f"SELECT c_first, c_last, c_balance FROM customer WHERE {_CUSTOMER} AND c_id = $3", key, 1)
         orders = "FROM orders WHERE o_w_id = $1 AND o_d_id = $2 AND o_c_id = $3"
@@ -105,7 +115,9 @@ class Inputs:
         )
 
     def delivery(self) -> None:
-        txn, w, carrier = self._txn, self._w, self._rng.randint(1, 10)
+        txn = self._txn
+        w = self._w
+        carrier = self._rng.randint(1, 10)
         waiting = "FROM new_order WHERE no_w_id = $1 AND no_d_id = $2"
         send = "UPDATE orders SET o_carrier_id = $4 WHERE o_w_id = $1 AND o_d_id = $2 AND o_id = $3 RETURNING o_c_id"
         stamp = "UPDATE order_line SET ol_delivery_d = now() WHERE ol_w_id = $1 AND ol_d_id = $2 AND ol_o_id = $3"
@@ -154,7 +166,8 @@ def main() -> int:
     parser.add_argument("--transactions", type=int, default=2_300)
     parser.add_argument("--clients", type=int, default=8)
     arguments = parser.parse_args()
-    size, started = Size(arguments.warehouses), time.monotonic()
+    size = Size(arguments.warehouses)
+    started = time.monotonic()
     with store() as ours:
         load(ours.client, size)
         print(f"loaded after {time.monotonic() - started:.0f} s", flush=True)

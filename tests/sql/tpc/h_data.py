@@ -27,7 +27,8 @@ COLOURS = "forest green almond blue coral ivory khaki lemon linen navy olive pea
 WORDS = "special requests Customer Complaints final quick bold even ironic pending deposits packages accounts ideas"
 TYPES = ("ECONOMY STANDARD SMALL MEDIUM LARGE PROMO", "ANODIZED BURNISHED PLATED POLISHED", "STEEL BRASS TIN NICKEL")
 CONTAINERS = ("MED SM LG JUMBO WRAP", "BOX CASE BAG JAR PKG PACK CAN DRUM")
-FIRST_DAY, TODAY = date(1992, 1, 1), date(1995, 6, 17)
+FIRST_DAY = date(1992, 1, 1)
+TODAY = date(1995, 6, 17)
 
 
 class Generator:
@@ -36,7 +37,8 @@ class Generator:
         self._suppliers, self._parts, self._customers = (round(count * scale) for count in (10_000, 200_000, 150_000))
 
     def tables(self) -> dict[str, list[Row]]:
-        rng, parts = self._rng, range(1, self._parts + 1)
+        rng = self._rng
+        parts = range(1, self._parts + 1)
         orders = [self._order(key) for key in range(1, 10 * self._customers + 1)]
         segments = ("BUILDING", "AUTOMOBILE", "FURNITURE", "MACHINERY", "HOUSEHOLD")
         return {
@@ -70,7 +72,8 @@ class Generator:
     def _firms(self, word: str, count: int) -> Iterator[Row]:
         for key in range(1, count + 1):
             nation = QUERIED_NATIONS[key // 2 % len(QUERIED_NATIONS)] if key % 2 else self._rng.randrange(len(NATIONS))
-            phone, comment = f"{nation * 4 % 25 + 10}-555-{key:08}", self._words(*[WORDS] * 7)
+            phone = f"{nation * 4 % 25 + 10}-555-{key:08}"
+            comment = self._words(*[WORDS] * 7)
             yield [key, f"{word}#{key:09}", f"{key} High Street", nation, phone, self._money(-999, 9_999), comment]
 
     def _part(self, key: int) -> Row:
@@ -80,16 +83,20 @@ class Generator:
 
     def _order(self, key: int) -> tuple[Row, list[Row]]:
         """Every third customer has no orders."""
-        rng, day = self._rng, FIRST_DAY + timedelta(self._rng.randrange(2_406))
+        rng = self._rng
+        day = FIRST_DAY + timedelta(self._rng.randrange(2_406))
         lines = [self._line(key, number, day) for number in range(1, rng.randint(1, 7) + 1)]
-        states, total = {line[9] for line in lines}, sum(line[5] for line in lines)
+        states = {line[9] for line in lines}
+        total = sum(line[5] for line in lines)
         customer = 3 * rng.randrange(self._customers // 3) + rng.randint(1, 2)
         priority = rng.choice(("1-URGENT", "2-HIGH", "3-MEDIUM", "4-NOT SPECIFIED", "5-LOW"))
         state = states.pop() if len(states) == 1 else "P"
         return [key, customer, state, total, day, priority, 0, self._words(*[WORDS] * 5)], lines
 
     def _line(self, order: int, number: int, day: date) -> Row:
-        rng, part, quantity = self._rng, self._rng.randint(1, self._parts), self._pick(range(50, 0, -1))
+        rng = self._rng
+        part = self._rng.randint(1, self._parts)
+        quantity = self._pick(range(50, 0, -1))
         price = Decimal(90_000 + part // 10 % 20_001 + 100 * (part % 1_000)).scaleb(-2)
         shipped = day + timedelta(rng.randint(1, 121))
         received = shipped + timedelta(rng.randint(1, 30))

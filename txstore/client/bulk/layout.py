@@ -9,7 +9,8 @@ from txstore.errors import NotFound
 from txstore.protocol.requests import Value
 
 CSV, JSON_LINES, PARQUET = FORMATS = ("csv", "jsonl", "parquet")
-PAGE_ROWS, PAGE_VALUES = 20_000, 200_000
+PAGE_ROWS = 20_000
+PAGE_VALUES = 200_000
 MAX_BOOLEANS = 1 << 20
 
 DESCRIBE = r"""SELECT c.oid::regclass::text, attname::text, quote_ident(attname), format_type(atttypid, atttypmod),
@@ -58,7 +59,8 @@ class TableLayout:
         found = list(rows)
         if not found:
             raise NotFound(f"there is no table {name[:80]!r}")
-        self.name, self._sql = name, found[0][0]
+        self.name = name
+        self._sql = found[0][0]
         self.columns = [ColumnLayout(*row[1:]) for row in found if row[1] is not None]
         self.page_rows = min(PAGE_ROWS, PAGE_VALUES // len(found))
 
@@ -73,7 +75,8 @@ class TableLayout:
             return [f"INSERT INTO {self._sql} SELECT FROM json_array_elements($1::text::json)"]
         values = ", ".join(f"r.{each.sql}::{each.base}" if each.base in _JSONS else f"r.{each.sql}" for each in columns)
         head = f"INSERT INTO {self._sql} ({', '.join(each.sql for each in columns)}) OVERRIDING SYSTEM VALUE"
-        insert, serial_columns = f"{head} SELECT {values} FROM {_records(columns)}", [c for c in columns if c.sequence]
+        insert = f"{head} SELECT {values} FROM {_records(columns)}"
+        serial_columns = [c for c in columns if c.sequence]
         setvals = ", ".join(map(_advance_sequence, serial_columns))
         advance = f"WITH {_LOADED} AS (SELECT * FROM {_records(serial_columns)}) SELECT {setvals}"
         return [insert, advance] if serial_columns else [insert]
@@ -99,7 +102,8 @@ def _advance_sequence(column: ColumnLayout) -> str:
 
 
 def _output_expression(column: ColumnLayout, format: str) -> str:
-    name, text = column.sql, f"{column.sql}::text"
+    name = column.sql
+    text = f"{column.sql}::text"
     if column.base == "bpchar":  # the cast drops trailing spaces, and this type has no length that would restore them
         text = f"(to_json({name}) #>> '{{}}')"
     if format != JSON_LINES:

@@ -55,7 +55,8 @@ class ParquetWriter:
     """Writes a column as text if Parquet's type lacks one of its values, such as an infinite date."""
 
     def __init__(self, layout: TableLayout, file: IO[bytes]) -> None:
-        self._names, self._file = [column.name for column in layout.columns], file
+        self._names = [column.name for column in layout.columns]
+        self._file = file
         self._types = [_type_of(column) for column in layout.columns]
         self._writer: Any = None
 

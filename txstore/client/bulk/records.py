@@ -16,7 +16,8 @@ import msgspec
 from txstore.errors import BadRequest, TooLarge
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-MAX_LINE_BYTES, MAX_COLUMNS = MAX_MESSAGE_BYTES, 1_000
+MAX_LINE_BYTES = MAX_MESSAGE_BYTES
+MAX_COLUMNS = 1_000
 
 _FIELD = re.compile(r'"([^"]*+(?:""[^"]*+)*+)"(,|\Z)|([^",]*+)(,|\Z)')
 _encode = msgspec.json.Encoder().encode
@@ -50,7 +51,9 @@ def from_csv(file: IO[bytes]) -> Iterator[Record]:
 
 
 def _csv_rows(file: IO[bytes]) -> Iterator[tuple[int, list[str | None]]]:
-    row, first, is_quoted = bytearray(), 0, False
+    row = bytearray()
+    first = 0
+    is_quoted = False
     for number, line in _lines(file):
         first = first if is_quoted else number
         row += line
@@ -71,7 +74,8 @@ def _fields(line: int, row: bytearray) -> list[str | None]:
         raise parse_error(line, "the text is not UTF-8") from None
     if '"' not in text:
         return [field or None for field in text.split(",", MAX_COLUMNS)]
-    fields, at = list[str | None](), 0
+    fields = list[str | None]()
+    at = 0
     while len(fields) <= MAX_COLUMNS and (match := _FIELD.match(text, at)):
         fields.append(match[3] or None if match[1] is None else match[1].replace('""', '"'))
         if not (match[2] or match[4]):

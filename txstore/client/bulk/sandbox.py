@@ -21,8 +21,12 @@ from txstore.client.bulk.records import Record
 from txstore.errors import ErrorInfo, StoreError, TooLarge, Unavailable
 from txstore.protocol.limits import MAX_MESSAGE_BYTES
 
-MAX_ROWS, MAX_BYTES = 50_000, MAX_MESSAGE_BYTES  # the bytes are those of the rows as JSON objects
-MEMORY_BYTES, CPU_S, TIMEOUT_S = 512 << 20, 5, 30
+# the bytes are those of the rows as JSON objects
+MAX_ROWS = 50_000
+MAX_BYTES = MAX_MESSAGE_BYTES
+MEMORY_BYTES = 512 << 20
+CPU_S = 5
+TIMEOUT_S = 30
 # Without these settings, libraries reserve that memory at once.
 LOW_MEMORY_ENV = {"ARROW_DEFAULT_MEMORY_POOL": "system", "OMP_NUM_THREADS": "1"}
 
@@ -37,7 +41,8 @@ def read_in_process(format: str, data: bytes) -> list[Record]:
     size = 0
     for record in formats.reader(format, io.BytesIO(data)):
         found.append(Record(record.line, () if record.names == names else record.names, record.text))
-        names, size = record.names, size + len(record.text)
+        names = record.names
+        size = size + len(record.text)
         if len(found) > MAX_ROWS or size > MAX_BYTES:
             message = f"one request loads at most {MAX_ROWS} rows, which may have {MAX_BYTES >> 20} MiB as JSON lines"
             raise TooLarge(f"{message}: split the file", detail={"line": record.line})

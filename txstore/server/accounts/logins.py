@@ -32,7 +32,8 @@ def login(request: HttpRequest) -> HttpResponse:
 
 @admin.site.admin_view
 def change_password(request: HttpRequest) -> HttpResponse:
-    done, context = reverse("admin:password_change_done"), admin.site.each_context(request)
+    done = reverse("admin:password_change_done")
+    context = admin.site.each_context(request)
     return _with_status(request, OwnPassword.as_view(success_url=done, extra_context=context)(request))
 
 

@@ -26,7 +26,8 @@ USER_AT_ADDRESS = AttemptLimit(5, PERIOD_S)
 ADDRESS = AttemptLimit(30, PERIOD_S)
 USER = AttemptLimit(100, PERIOD_S)
 BROWSER = AttemptLimit(10, PERIOD_S)
-COOKIE, COOKIE_S = "txstore-browser", 180 * 86_400
+COOKIE = "txstore-browser"
+COOKIE_S = 180 * 86_400
 
 
 def attempt_for(request: HttpRequest, name: str) -> LoginAttempt:

@@ -28,7 +28,8 @@ from txstore.errors import NotSupported, StoreError
 from txstore.server.accounts import encryption
 from txstore.server.models import SqlPassword
 
-SCRAM_SHA_256, SCRAM_SHA_256_PLUS = "SCRAM-SHA-256", "SCRAM-SHA-256-PLUS"
+SCRAM_SHA_256 = "SCRAM-SHA-256"
+SCRAM_SHA_256_PLUS = "SCRAM-SHA-256-PLUS"
 ITERATIONS = 4_096
 MAX_CHARACTERS = 1_000  # normalizing a text can take quadratic time, so a longer password gets no verifier
 

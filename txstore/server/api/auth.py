@@ -37,7 +37,8 @@ from txstore.server.state import follower, replica
 
 ADMIN = "admin"
 FILE_KEY = b"file"
-CACHE_TTL_S, REFRESH_AFTER_S = 10.0, 4.0
+CACHE_TTL_S = 10.0
+REFRESH_AFTER_S = 4.0
 MAX_CACHED_TOKENS = 10_000
 WRONG_TOKENS = AttemptLimit(100, 60)
 TOKEN_PATTERN = re.compile(r"[!-~]{1,200}")

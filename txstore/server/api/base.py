@@ -53,7 +53,8 @@ class Endpoint(NamedTuple):
 
     def arguments(self, request: Request, path: dict[str, Any]) -> dict[str, Any]:
         """Returns the validated arguments of the method. Raises BadRequest, TooLarge or NotFound."""
-        meta, found = request.META, {}
+        meta = request.META
+        found = {}
         if "HTTP_TRANSFER_ENCODING" in meta:
             raise BadRequest("The server does not read a chunked body. Send it with a Content-Length.")
         if self.takes_key:

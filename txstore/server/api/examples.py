@@ -9,7 +9,8 @@ TXN, WINNER = (f"tab{'a' * 32}{end}" for end in ("bcdef2", "bcdef3"))
 _CREATE = "CREATE TABLE accounts (id BIGINT PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))"
 _DEBIT = "UPDATE accounts SET balance = balance - $1 WHERE id = $2 AND balance >= $1"
 _CREDIT = "UPDATE accounts SET balance = balance + $1 WHERE id = $2 RETURNING balance"
-_FROM, _TO = {"sql": _DEBIT, "params": [10, 1], "expect_rows": 1}, {"sql": _CREDIT, "params": [10, 2], "expect_rows": 1}
+_FROM = {"sql": _DEBIT, "params": [10, 1], "expect_rows": 1}
+_TO = {"sql": _CREDIT, "params": [10, 2], "expect_rows": 1}
 _READ = {"sql": "SELECT id, balance FROM accounts WHERE id = :id", "params": {"id": 1}}
 TRANSACTIONS = {
     "create a table": {"statements": [{"sql": _CREATE}]},

@@ -15,8 +15,10 @@ from txstore.protocol.json_values import time_to_json
 from txstore.protocol.lock_table import LEASE_PATTERN
 from txstore.protocol.requests import DEFAULT_DATABASE
 
-MIN_BIGINT, MAX_BIGINT = -(2**63), 2**63 - 1
-DEFAULT_TIMEOUT_MS, MAX_TIMEOUT_MS = 10_000, 60_000
+MIN_BIGINT = -(2**63)
+MAX_BIGINT = 2**63 - 1
+DEFAULT_TIMEOUT_MS = 10_000
+MAX_TIMEOUT_MS = 60_000
 ID_PATTERN = "t[a-z2-7]{40}"
 NO_NUL = {"pattern": r"^[^\u0000]*$"}
 VALUES = "An SQL value. [REST](/docs/rest#values) shows the JSON form of each SQL type."

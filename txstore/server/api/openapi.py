@@ -19,7 +19,8 @@ from txstore.server.api.fields import Created, File
 
 Schema = dict[str, Any]
 
-JSON, REF = "application/json", "#/components/schemas/{name}"
+JSON = "application/json"
+REF = "#/components/schemas/{name}"
 COMMON_ERRORS = (400, 401, 403, 429, 500, 503)
 TEXT = {"type": "string"}
 ADDRESS = {"schema": {"type": "string", "format": "uri-reference"}}

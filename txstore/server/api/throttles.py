@@ -14,7 +14,9 @@ from typing import Any
 from rest_framework.request import Request
 from rest_framework.throttling import ScopedRateThrottle
 
-TRANSACTIONS, READS, TOKENS = "transactions", "questions", "tokens"
+TRANSACTIONS = "transactions"
+READS = "questions"
+TOKENS = "tokens"
 SAFE_METHODS = ("GET", "HEAD")
 
 logger = logging.getLogger("txstore.api")

@@ -89,7 +89,9 @@ def _body_of(stream: Any) -> bytes:
 class JSONRenderer(BaseRenderer):
     """Renders with msgspec, which is seven times as fast as DRF's renderer for a thousand rows."""
 
-    media_type, format, charset = "application/json", "json", None
+    media_type = "application/json"
+    format = "json"
+    charset = None
 
     def render(self, data: Any, accepted_media_type: str | None = None, renderer_context: Any = None) -> bytes:
         return b"" if data is None else msgspec.json.encode(data)
@@ -129,7 +131,8 @@ def read_file(request: Request, kind: Any) -> Any:
 
 def read_query(query: QueryDict, kind: Any) -> Any:
     """Returns the query parameters as the Struct `kind`, or raises BadRequest."""
-    fields, data = _fields(kind), {}
+    fields = _fields(kind)
+    data = {}
     for name, (text, *more) in query.lists():
         if name not in fields:
             raise BadRequest(f"The query parameter {name[:80]!r} is not known here.")
@@ -184,7 +187,8 @@ def _explain(data: Any, kind: Any, what: str, statement: int = -1) -> None:
     for name, field in fields.items():
         if _is_valid(data[name], field.type) if name in data else not field.required:
             continue
-        value, expected = data.get(name), inspect.type_info(field.type)
+        value = data.get(name)
+        expected = inspect.type_info(field.type)
         must_be = (getattr(expected, "extra", None) or {}).get("must_be")
         if isinstance(value, str) and not must_be:
             check_text(value, f'"{name}"', statement)

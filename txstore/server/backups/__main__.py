@@ -19,7 +19,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))  # it may end at any moment, also within a full backup
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     try:
-        config, host = settings.BACKUPS, settings.DATA_DIR.host()
+        config = settings.BACKUPS
+        host = settings.DATA_DIR.host()
         if config.location:
             name = host.address if host else socket.gethostname()
             Archiver(store.cluster, Archive(config.location, config.key), config.kept_days, name).run()

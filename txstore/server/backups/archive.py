@@ -24,7 +24,11 @@ from txstore.protocol.versions import DefinitionVersion, RowVersion
 from txstore.server.backups import envelope
 from txstore.server.backups.storage import open_storage
 
-FULL, LOG, ROWS, HEAD, ID = "full/", "log/", "rows/", "head", "id"
+FULL = "full/"
+LOG = "log/"
+ROWS = "rows/"
+HEAD = "head"
+ID = "id"
 SECOND = 1_000 << 16  # as a difference of timestamps
 DAY = 86_400 * SECOND
 READ_AHEAD = 8  # files

@@ -35,8 +35,12 @@ from txstore.server.backups.archive import (
 from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.transactions import IdFinder
 
-INTERVAL_S, CAMPAIGN_S, TTL_S, STALL_S = 2.0, 1.0, 4.0, 25.0
-MAINTENANCE_S, MAINTENANCE_RETRY_S = 3_600.0, 30.0
+INTERVAL_S = 2.0
+CAMPAIGN_S = 1.0
+TTL_S = 4.0
+STALL_S = 25.0
+MAINTENANCE_S = 3_600.0
+MAINTENANCE_RETRY_S = 30.0
 FULL_BACKUP_EVERY = DAY
 MAX_SPAN = 10 * SECOND  # limits the commits in one segment while the log catches up
 ERRORS = (BackupError, StoreError, OSError)
@@ -61,7 +65,8 @@ class LogWriter:
 
     def extend(self) -> None:
         """Archives all commits up to now."""
-        now, step = dump.now(self._cluster()), MAX_SPAN
+        now = dump.now(self._cluster())
+        step = MAX_SPAN
         if now < self.idle.until:
             raise BackupError(f"{self._timeline} is ahead of its cluster, whose files were set back: use another place")
         try:
@@ -71,7 +76,9 @@ class LogWriter:
                 self._write_head()
         except SnapshotTooOld:
             logger.error("the log has a gap from %s on, because that history has expired", time_text(self.idle.until))
-            self.idle, self.began_at, self._catalog = Span(now, now), now, None
+            self.idle = Span(now, now)
+            self.began_at = now
+            self._catalog = None
             self._write_head()
 
     def on_listed(self, found: Inventory) -> None:
@@ -80,7 +87,8 @@ class LogWriter:
         self.error = ""
 
     def _archive(self, until: int) -> bool:
-        cluster, after = self._cluster(), self.idle.until
+        cluster = self._cluster()
+        after = self.idle.until
         if self._catalog is None:
             self._catalog = schema.catalog_after({}, dump.read_definitions(cluster, 0, after)[1])
         segment = Segment(dump.read_definitions(cluster, after, until)[1])
@@ -188,7 +196,8 @@ class Archiver:
 
     def _lead(self, timeline: Timeline, id: str, leadership: Lock) -> None:
         """Ends when the lock is lost, or when the archive has been emptied or exchanged."""
-        writer, maintained_from = LogWriter(self._cluster, timeline, self._host), 0
+        writer = LogWriter(self._cluster, timeline, self._host)
+        maintained_from = 0
         logger.info("this archiver writes to %s", timeline)
         while leadership.is_held and timeline.find(ID, str) == id:
             next_at = time.monotonic() + INTERVAL_S

@@ -27,7 +27,8 @@ class Database(NamedTuple):
         """The first one creates it. The others must wait until it is filled, because they may close it."""
         if self.entry is None:  # as in version 0.3.0, which had only the locale C
             return [[set_locale_sql(False)]] * 2 if self.name == DEFAULT_DATABASE else []
-        old, new = f"DATABASE {self.entry.sql_name}", f"DATABASE {Identifier(self.name).as_string()}"
+        old = f"DATABASE {self.entry.sql_name}"
+        new = f"DATABASE {Identifier(self.name).as_string()}"
         return [[each.replace(old, new, 1)] for each in schema.statements(self.entry.script)]
 
 

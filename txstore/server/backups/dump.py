@@ -111,7 +111,8 @@ class RowCopier:
             progress(count := count + len(page.rows))
 
     def _add(self, rows: list[RowVersion]) -> None:
-        encoded, file = msgspec.msgpack.encode(rows), f"{ROWS}{self._span.until:019}-{uuid4().hex}"
+        encoded = msgspec.msgpack.encode(rows)
+        file = f"{ROWS}{self._span.until:019}-{uuid4().hex}"
         with self._lock:
             self._count(rows)
             if self._inline_bytes + len(encoded) <= INLINE_BYTES:

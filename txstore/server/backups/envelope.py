@@ -17,7 +17,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-PLAIN, ENCRYPTED = b"txstore2p", b"txstore2e"
+PLAIN = b"txstore2p"
+ENCRYPTED = b"txstore2e"
 SALT_BYTES = KEY_BYTES = 32  # the checksum has this size too
 NONCE_BYTES = 12
 NOT_ENCRYPTED = "is not encrypted, although TXSTORE_BACKUP_KEY is set: if you trust it, unset that"
@@ -35,7 +36,9 @@ def seal(name: str, content: bytes, key: str) -> bytes:
 def unseal(name: str, data: bytes, key: str) -> bytes:
     """Raises ValueError, whose message continues a sentence that begins with the file."""
     start = len(PLAIN) + SALT_BYTES
-    kind, header, body = data[: len(PLAIN)], data[len(PLAIN) : start], data[start:]
+    kind = data[: len(PLAIN)]
+    header = data[len(PLAIN) : start]
+    body = data[start:]
     if kind == ENCRYPTED:
         return zlib.decompress(_decrypt(name, header, body, key))
     if kind != PLAIN:

@@ -10,7 +10,8 @@ from typing import TypeVar
 
 from txstore.client.loading import Progress
 
-Item, Outcome = TypeVar("Item"), TypeVar("Outcome")
+Item = TypeVar("Item")
+Outcome = TypeVar("Outcome")
 
 DEFAULT_CONCURRENCY = 4
 TIMEOUT_S = 120.0  # for each page or batch
@@ -25,7 +26,8 @@ class ParallelJobs:
 
     def run(self, step: str, work: Callable[[Item, Progress], Outcome], items: Sequence[Item]) -> list[Outcome]:
         """Returns the outcomes in order. After the first error, the others stop at their next report of progress."""
-        counts, is_done = [0] * len(items), threading.Event()
+        counts = [0] * len(items)
+        is_done = threading.Event()
 
         def do(at: int) -> Outcome:
             def progress(rows: int) -> None:

@@ -154,7 +154,8 @@ def _replace(sql: str, tokens: list[Token], names: dict[str, str]) -> str:
 
 def _name_tokens(tokens: list[Token]) -> Iterator[Token]:
     """Yields the tokens of a statement that may name a table, an index or a sequence."""
-    texts, depth = [each.text for each in tokens], 0
+    texts = [each.text for each in tokens]
+    depth = 0
     for at, text in enumerate(texts[:-1]):
         depth += (text == "(") - (text == ")")
         if text.startswith("'") and texts[at + 1 : at + 3] == ["::", "regclass"]:

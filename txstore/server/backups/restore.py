@@ -268,13 +268,15 @@ def write_rows(cluster: Cluster, table: str, batch: SavedRows) -> None:
 def _set_sequences(cluster: Cluster, snapshot: Snapshot, objects: list[SchemaObject]) -> None:
     for each in objects:
         if each.kind == schema.SEQUENCE:
-            name, (last_value, is_called) = each.sql_name.replace("'", "''"), snapshot.sequence(each.id)
+            name = each.sql_name.replace("'", "''")
+            (last_value, is_called) = snapshot.sequence(each.id)
             steps = [(f"SELECT setval('{name}', {last_value}, {is_called})", ())]
             cluster.execute_many(steps, timeout=TIMEOUT_S, idempotency_key=uuid4())
 
 
 def _compare(cluster: Cluster, snapshot: Snapshot, tables: list[SchemaObject], jobs: ParallelJobs) -> None:
-    namespace, definitions = _namespace(cluster), dump.read_definitions(cluster, 0, 0)[1]
+    namespace = _namespace(cluster)
+    definitions = dump.read_definitions(cluster, 0, 0)[1]
     restored = {each.object.local_name: each for each in definitions if namespace_of(each.object.name) == namespace}
 
     def compare(table: SchemaObject, progress: Progress) -> None:

@@ -16,9 +16,15 @@ from txstore.protocol.versions import DefinitionVersion
 from txstore.protocol.workload import COORDINATION_TABLES, SYSTEM_PREFIX
 from txstore.server.backups.archive import BackupError
 
-RESERVED_PREFIX, STAGED_PREFIX = "txstore_", "#"
-TABLE, PRIMARY_KEY, SEQUENCE, FOREIGN_KEY = "table", "primary key", "sequence", "foreign key"
-FUNCTION, PROCEDURE, TRIGGER = "function", "procedure", "trigger"
+RESERVED_PREFIX = "txstore_"
+STAGED_PREFIX = "#"
+TABLE = "table"
+PRIMARY_KEY = "primary key"
+SEQUENCE = "sequence"
+FOREIGN_KEY = "foreign key"
+FUNCTION = "function"
+PROCEDURE = "procedure"
+TRIGGER = "trigger"
 INDEX = "index"
 PUBLIC_SCHEMA = "public."
 # These tables belong to the running cluster, like its health checks and its decisions for other databases.
@@ -82,7 +88,8 @@ def of_table(definitions: list[SchemaObject], name: str) -> list[SchemaObject]:
     """Returns a table with its parts, and all that these need. Raises BackupError."""
     if not any(each.name == name and each.kind == TABLE and not is_system(each) for each in definitions):
         raise BackupError(f"there was no table {name} at that time: give the name that it had then, as in shop.orders")
-    by_name, needed = {each.name: each for each in definitions}, set[str]()
+    by_name = {each.name: each for each in definitions}
+    needed = set[str]()
     pending = [each for each in definitions if each.name == name or is_part(each, name)]
     while pending:
         if (each := pending.pop()).name not in needed:

@@ -60,7 +60,8 @@ def _replay(
         db.executemany(_PUT, ((row.table, row.key, row.ts, _encoded(row)) for row in rows if row.ts <= ts))
         jobs.show("reading the archive", db.total_changes)
 
-    versions, row_files = list[DefinitionVersion](), dict[str, list[int]]()
+    versions = list[DefinitionVersion]()
+    row_files = dict[str, list[int]]()
     for segment in inventory.timeline.read_all(inventory.files_for(ts), Segment):
         versions += [each for each in segment.definitions if each.ts <= ts]
         row_files |= segment.row_files

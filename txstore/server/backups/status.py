@@ -19,7 +19,8 @@ _reading = threading.Lock()  # an archive that hangs must not take all threads o
 
 def own_head() -> Head | None:
     """Returns the head of this cluster, or the newest one if no node has answered. Raises BackupError or OSError."""
-    archive, status = _open_archive(settings.BACKUPS.location, settings.BACKUPS.key), collect.status().last
+    archive = _open_archive(settings.BACKUPS.location, settings.BACKUPS.key)
+    status = collect.status().last
     id = status["cluster_id"] if status else ""
     if not _reading.acquire(timeout=WAIT_S):
         raise TimeoutError(f"{archive.location} has not answered an earlier request yet")

@@ -14,7 +14,8 @@ from txstore.server.config.data_dir import sync
 
 S3_SCHEME = "s3://"
 S3_DELETE_BATCH = 1_000
-CONNECT_TIMEOUT_S, READ_TIMEOUT_S = 3, 10
+CONNECT_TIMEOUT_S = 3
+READ_TIMEOUT_S = 10
 
 
 class Storage(Protocol):
@@ -98,7 +99,8 @@ class S3Storage:
             self._client.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=data)
 
     def names(self, folder: str) -> list[str]:
-        prefix, paginator = self._prefix + folder, self._client.get_paginator("list_objects_v2")
+        prefix = self._prefix + folder
+        paginator = self._client.get_paginator("list_objects_v2")
         with self._as_os_errors():
             pages = paginator.paginate(Bucket=self._bucket, Prefix=prefix, Delimiter="/")
             keys = filter(None, pages.search("[Contents[].Key, CommonPrefixes[].Prefix][]"))

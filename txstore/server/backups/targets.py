@@ -15,7 +15,10 @@ from txstore.server.backups.jobs import ParallelJobs
 from txstore.server.backups.snapshot import Snapshot, replay
 
 ASK_S = 5.0  # the cluster may be gone
-WAIT_S, LIST_WAIT_S, POLL_S = 60.0, 10.0, 0.5  # for the archiver to reach a point that has just passed
+# for the archiver to reach a point that has just passed
+WAIT_S = 60.0
+LIST_WAIT_S = 10.0
+POLL_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -53,7 +56,8 @@ class TargetFinder:
     def open(self, jobs: ParallelJobs, prefers_running: bool) -> tuple[str, AbstractContextManager[Snapshot]]:
         """Returns where the snapshot comes from, and the snapshot. Among several clusters that fit, it takes the
         running one only if it `prefers_running`."""
-        target, found = self._target, self._inventories()
+        target = self._target
+        found = self._inventories()
         is_newest = not (target.ts or target.before)
         if not found:
             raise BackupError(f"{self._archive.location} has no backup{'' if target == Target() else ' that fits'}")

@@ -61,7 +61,8 @@ class IdFinder:
     def find(self, cluster: Cluster, timestamps: set[int]) -> dict[int, str]:
         if timestamps and (groups := self._commit_groups(cluster)):
             self._searches.append(_Search(groups, timestamps))
-        found, deadline = dict[int, str](), time.monotonic() + SEARCH_S
+        found = dict[int, str]()
+        deadline = time.monotonic() + SEARCH_S
         with suppress(StoreError):
             while self._searches and time.monotonic() < deadline:
                 found |= self._searches[-1].step(cluster)

@@ -29,7 +29,8 @@ LIFETIME = timedelta(days=365)
 RENEW_BEFORE = timedelta(days=120)
 BACKDATING = timedelta(days=2)  # for hosts whose clocks are behind
 
-_SERVES, _DIALS = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+_SERVES = ExtendedKeyUsageOID.SERVER_AUTH
+_DIALS = ExtendedKeyUsageOID.CLIENT_AUTH
 _USAGES = {NODE: [_SERVES, _DIALS], SERVER: [_SERVES]}
 
 
@@ -114,7 +115,8 @@ class Authority:
         """Returns the bundle with the current authorities. It gets a new certificate if it has none, or one that
         expires soon, is for another subject or comes from another authority."""
         try:
-            key, certificate = _key_of(bundle), certificates_of(bundle)[0]
+            key = _key_of(bundle)
+            certificate = certificates_of(bundle)[0]
         except ValueError:
             return self.issue(subject)
         is_current = (
@@ -185,5 +187,6 @@ def _key_of(text: str) -> ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey:
 
 
 def _key_text(key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey) -> str:
-    encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
+    encoding = serialization.Encoding.PEM
+    form = serialization.PrivateFormat.PKCS8
     return key.private_bytes(encoding, form, serialization.NoEncryption()).decode()

@@ -238,7 +238,8 @@ class DataDir:
     def client_options(self) -> dict[str, Any]:
         """Returns the arguments of `Cluster.connect` for the servers, or {} before the first `up`. A host prefers its
         own nodes once it is a member."""
-        host, addresses = self.host(), ",".join(self.node_addresses())
+        host = self.host()
+        addresses = ",".join(self.node_addresses())
         local = ",".join(host.node_addresses[n] for n in self.host_nodes()) if host and host in self.hosts() else ""
         return {"addresses": addresses, "secret": self.cluster_secret_file, "local_node": local} if addresses else {}
 
@@ -294,7 +295,8 @@ class DataDir:
     def _certificate_texts(self, force: bool) -> dict[Path, str]:
         from txstore.server.config.authority import SERVER, Subject, to_text
 
-        authority, host = self.authority(), self.host()
+        authority = self.authority()
+        host = self.host()
         names = [*((host.address, *host.names) if host else ()), "localhost", "127.0.0.1", "::1"]
         subjects = {self.credential_file(role): Subject(role, names[0]) for role in ("node", "client", "operator")}
         subjects[self.server_certificate_file] = Subject(SERVER, names[0], names)

@@ -97,7 +97,8 @@ class BackupConfig:
 
 
 def backups(environment: Mapping[str, str]) -> BackupConfig:
-    location, key = environment.get("TXSTORE_BACKUPS", ""), environment.get("TXSTORE_BACKUP_KEY", "")
+    location = environment.get("TXSTORE_BACKUPS", "")
+    key = environment.get("TXSTORE_BACKUP_KEY", "")
     days = environment.get("TXSTORE_BACKUP_DAYS") or str(BackupConfig.kept_days)
     if (key or environment.get("TXSTORE_BACKUP_KEY_FILE")) and len(key) < MIN_BACKUP_KEY_LENGTH:
         message = f"TXSTORE_BACKUP_KEY needs {MIN_BACKUP_KEY_LENGTH} random characters: use `openssl rand -hex 32`."
@@ -203,7 +204,8 @@ def _http_url(name: str, url: str) -> str:
 def _require_scheme(name: str, url: str, schemes: tuple[str, ...], form: str) -> None:
     try:
         parts = urlsplit(url)
-        has_host, _ = bool(parts.hostname or parts.path.strip("/")), parts.port
+        has_host = bool(parts.hostname or parts.path.strip("/"))
+        _ = parts.port
     except ValueError:  # its message may quote a password
         raise ImproperlyConfigured(f"{name} cannot be read: check its port, and percent-encode its password.") from None
     if parts.scheme not in schemes or not has_host:

@@ -14,7 +14,8 @@ from txstore.protocol.credentials import Reloading
 from txstore.protocol.tls import CURVE
 from txstore.server.config.data_dir import DataDir
 
-WEB, SQL = "WEB", "SQL"
+WEB = "WEB"
+SQL = "SQL"
 VARIABLES = {server: (f"TXSTORE_{server}_CERTIFICATE", f"TXSTORE_{server}_KEY") for server in (WEB, SQL)}
 
 
@@ -42,7 +43,8 @@ def own_files(server: str, environment: Mapping[str, str]) -> tuple[str, str] | 
 
 def server_certificate(server: str, data_dir: DataDir, environment: Mapping[str, str]) -> ServerCertificate | None:
     """Returns the certificate of WEB or SQL, or None if it offers no TLS. Raises ImproperlyConfigured."""
-    own, default = own_files(server, environment), data_dir.server_certificate_file
+    own = own_files(server, environment)
+    default = data_dir.server_certificate_file
     try:
         return ServerCertificate(*own or (default, default)) if own or data_dir.host() else None
     except (OSError, ValueError) as error:

@@ -31,7 +31,9 @@ from txstore.client.cancellation import interruptible
 from txstore.protocol.classifier import is_dml
 from txstore.protocol.json_values import time_to_json, value_to_json
 
-MAX_ROWS, MAX_RESULT_BYTES = 10_000, 8 << 20  # per result, as for txstore's own tables
+# per result, as for txstore's own tables
+MAX_ROWS = 10_000
+MAX_RESULT_BYTES = 8 << 20
 MAX_PREFIX_LENGTH = 10_000  # characters
 SET_TIMEOUTS = "SELECT set_config('statement_timeout', %s, true), set_config('lock_timeout', %s, true)"
 LOCK_SHARE = 0.9  # the lock timeout expires first, so that a lock wait is reported as such
@@ -61,7 +63,8 @@ class _StreamingCursor:
     """Acts as the cursor of Django's CursorWrapper, so that the execute wrappers of txstore.atomic apply."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
-        self._connection, self._pgconn = connection, connection.pgconn
+        self._connection = connection
+        self._pgconn = connection.pgconn
         self._rows: list[list[Any]] = []
         self._size = 0
 

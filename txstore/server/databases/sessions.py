@@ -19,7 +19,8 @@ from txstore.errors import Unavailable
 from txstore.server.databases.registry import alias_of
 
 MAX_SESSIONS = 24
-WAIT_S, RETRY_S = 2.0, 2.0
+WAIT_S = 2.0
+RETRY_S = 2.0
 CHECK_CLIENT = "SET client_connection_check_interval = '2s'"  # lets a running statement notice a disconnect
 
 logger = logging.getLogger(__name__)

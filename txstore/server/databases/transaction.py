@@ -61,9 +61,13 @@ class RequestBranch:
         foreign: Any,
         left_s: Callable[[], float],
     ) -> None:
-        self._client, self._local, self._indexes, self._left_s = client, local, indexes, left_s
+        self._client = client
+        self._local = local
+        self._indexes = indexes
+        self._left_s = left_s
         self._digest = hashlib.blake2b(msgspec.msgpack.encode(foreign), digest_size=16).hexdigest()
-        self._user, self._key = user, local.key or str(uuid4())
+        self._user = user
+        self._key = local.key or str(uuid4())
         self.results: Results = {}
         self.reply = Reply("", COMMITTED, 0, 0, [], [])
 
@@ -129,7 +133,7 @@ class RequestBranch:
     def _collect_results(self, reply: Reply, before: int) -> None:
         """Keeps the store's results, and for a repeat also those of the databases."""
         if reply.repeated and not reply.results_lost:
-            (((text,),),) = (reply.results[1].rows,)
+            ((text,),) = reply.results[1].rows
             reply.results_lost = not text
             stored = msgspec.json.decode(text or "[]", type=list[tuple[int, str]])
             self.results = {index: msgspec.Raw(result.encode()) for index, result in stored}
@@ -138,8 +142,11 @@ class RequestBranch:
             self.results |= {index: result_to_json(each) for index, each in zip(self._indexes, local, strict=False)}
 
 
-RESERVE_S, RESERVE_SHARE = 1.0, 0.2  # the part of the timeout that is reserved for step 3
-PAUSE_S, MAX_PAUSE_S = 0.01, 0.5
+# the part of the timeout that is reserved for step 3
+RESERVE_S = 1.0
+RESERVE_SHARE = 0.2
+PAUSE_S = 0.01
+MAX_PAUSE_S = 0.5
 
 
 def transact(
@@ -162,7 +169,8 @@ class _DistributedTransaction:
     def __init__(
         self, user: AbstractUser, requested: Request, databases: Sequence[str], names: Sequence[str], dbname: str
     ) -> None:
-        self._request, self._names = requested, names
+        self._request = requested
+        self._names = names
         self._deadline = time.monotonic() + requested.timeout_ms / 1000
         self._reserve_s = min(RESERVE_S, requested.timeout_ms / 1000 * RESERVE_SHARE)
         self._steps = [(index, name) for index, name in enumerate(databases) if name]
@@ -186,7 +194,9 @@ class _DistributedTransaction:
     def run(self) -> RequestBranch:
         if self._branch.repeated():
             return self._branch
-        retry, pause, attempts = RetryState(), PAUSE_S, 0
+        retry = RetryState()
+        pause = PAUSE_S
+        attempts = 0
         while True:
             attempts += 1
             try:
@@ -225,7 +235,8 @@ class _DistributedTransaction:
             raise commands.translate_error(error, name, self._has_run and not self._branch.participates) from error
 
     def _run_statement(self, index: int, name: str) -> None:
-        statement, left_s = self._request.statements[index], self._left_s() - self._reserve_s
+        statement = self._request.statements[index]
+        left_s = self._left_s() - self._reserve_s
         self._last_database = name
         detail: dict[str, Any] = {"statement": index, "detail": {"database": name}}
         if left_s <= 0:
@@ -238,7 +249,8 @@ class _DistributedTransaction:
             translated.info.statement = index
             raise translated from error
         except StoreError as error:
-            error.info.statement, error.info.detail = index, {"database": name}
+            error.info.statement = index
+            error.info.detail = {"database": name}
             raise
         if statement.expect_rows not in (-1, found["row_count"]):
             raise ExpectationFailed.of_rows(statement.expect_rows, found["row_count"], **detail)

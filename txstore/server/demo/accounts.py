@@ -10,7 +10,8 @@ from txstore.client import Cluster
 from txstore.protocol.requests import Request, Statement
 
 INITIAL_BALANCE = 1000
-LOAD_ROWS, CLEAR_ROWS = 500, 2_000
+LOAD_ROWS = 500
+CLEAR_ROWS = 2_000
 COUNTS_PER_REQUEST = 500
 DDL_S = 60.0
 PREFIX = "demo_"

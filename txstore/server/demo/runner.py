@@ -13,9 +13,13 @@ from txstore.server.demo.screen import Screen
 from txstore.server.demo.throughput import ThroughputMeter
 from txstore.server.demo.traffic import LoadGenerator, TransferResult, resolve_unknown
 
-KILL_AT, KILL_BY = 0.4, 0.7  # the demo tries to kill a node between these fractions of the run
-REFRESH_INTERVAL_S, POLL_INTERVAL_S = 0.125, 0.5
-RESOLVE_TIMEOUT_S, VERIFY_TIMEOUT_S = 30.0, 60.0
+# the demo tries to kill a node between these fractions of the run
+KILL_AT = 0.4
+KILL_BY = 0.7
+REFRESH_INTERVAL_S = 0.125
+POLL_INTERVAL_S = 0.5
+RESOLVE_TIMEOUT_S = 30.0
+VERIFY_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)
@@ -62,7 +66,10 @@ class DemoRunner:
     """Runs the demo once."""
 
     def __init__(self, data_dir: DataDir, cluster: Cluster, screen: Screen, options: DemoOptions) -> None:
-        self.data_dir, self.cluster, self.screen, self.options = data_dir, cluster, screen, options
+        self.data_dir = data_dir
+        self.cluster = cluster
+        self.screen = screen
+        self.options = options
         self.killed_at = 0.0
         self._killed: victim.Victim | None = None
         self._has_restarted = False
@@ -102,7 +109,8 @@ class DemoRunner:
         return all(invariant.holds for invariant in invariants)
 
     def _run(self, traffic: LoadGenerator, poller: StatusPoller, meter: ThroughputMeter) -> None:
-        seen, kills = 0, self.options.kills
+        seen = 0
+        kills = self.options.kills
         while (now := time.monotonic()) < meter.started_at + self.options.seconds:
             fresh = traffic.results[seen:]
             seen += len(fresh)
@@ -126,7 +134,8 @@ class DemoRunner:
                 return False
             self.screen.add_event(at_s, f"no node was killed: {error}")
             return True
-        self._killed, self.screen.killed_s = found, at_s
+        self._killed = found
+        self.screen.killed_s = at_s
         self.screen.add_event(at_s, f"kill -9 of n{found.node}, process {found.pid}, which led {found.leads} groups")
         return True
 

@@ -71,7 +71,8 @@ class Screen:
         self._events_printed = len(self.events)
         for index in range(self._lines, max(0, len(meter.seconds) - 1)):
             second = meter.seconds[index]
-            p50, p99 = second.quantile_ms(0.5), second.quantile_ms(0.99)
+            p50 = second.quantile_ms(0.5)
+            p99 = second.quantile_ms(0.99)
             self.print_line(f"{index + 1:5} s  {second.committed:6,} transfers/s  p50 {p50:6.1f} ms  p99 {p99:7.1f} ms")
         self._lines = max(0, len(meter.seconds) - 1)
 

@@ -9,7 +9,8 @@ from itertools import pairwise
 from txstore.errors import DID_NOT_HAPPEN, HAPPENED
 from txstore.server.demo.traffic import TransferResult
 
-BASELINE_S, DIP_S = 5, 10
+BASELINE_S = 5
+DIP_S = 10
 RECOVERED_FRACTION = 0.8
 
 

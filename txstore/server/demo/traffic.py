@@ -38,7 +38,8 @@ class LoadGenerator:
 
     def __init__(self, cluster: Cluster, accounts: int, clients: int) -> None:
         self.results: list[TransferResult] = []
-        self._cluster, self._accounts = cluster, accounts
+        self._cluster = cluster
+        self._accounts = accounts
         self._stopped = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(client, clients), name=f"client {client}", daemon=True)
@@ -67,7 +68,8 @@ class LoadGenerator:
                 self._stopped.wait(RETRY_S)
 
     def _transfer(self, transfer: Transfer) -> TransferResult:
-        started_at, key = time.monotonic(), str(uuid4())
+        started_at = time.monotonic()
+        key = str(uuid4())
         try:
             reply = self._cluster.submit(Request(transfer.statements(PREFIX), TIMEOUT_MS, key=key))
         except StoreError as error:

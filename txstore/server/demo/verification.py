@@ -66,7 +66,8 @@ def check_invariants(
         outcome: [each for each in results if each.outcome == outcome] for outcome in (HAPPENED, DID_NOT_HAPPEN)
     }
     wrong = wrong_balances(dict.fromkeys(range(1, accounts + 1), INITIAL_BALANCE), snapshot.balances, snapshot.ledger)
-    total, expected = sum(snapshot.balances.values()), accounts * INITIAL_BALANCE
+    total = sum(snapshot.balances.values())
+    expected = accounts * INITIAL_BALANCE
     return [
         InvariantResult(
             f"the money is all there: {total:,} on {len(snapshot.balances):,} accounts",

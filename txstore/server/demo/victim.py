@@ -86,7 +86,8 @@ def _environment(pid: int) -> dict[str, str]:
 def _is_ours(pid: int, supervisor: int, data_dir: DataDir, node: int) -> bool:
     try:
         process = psutil.Process(pid)
-        parent, command = process.ppid(), process.cmdline()
+        parent = process.ppid()
+        command = process.cmdline()
     except (psutil.Error, ValueError):
         return False
     return parent == supervisor and str(data_dir.node_config(node)) in command

@@ -19,7 +19,8 @@ from txstore.server.launcher.supervisor import ProgramState
 from txstore.version import VERSION
 
 TIMEOUT_S = 2.0
-LOG_LINES, LOG_BYTES = 200, 64 << 10
+LOG_LINES = 200
+LOG_BYTES = 64 << 10
 
 
 @dataclass(frozen=True)

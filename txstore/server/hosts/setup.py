@@ -19,7 +19,8 @@ from txstore.server.config.data_dir import DataDir, DataDirError, Host, Topology
 from txstore.server.hosts import rpc, tokens
 from txstore.server.hosts.tokens import JoinToken
 
-CONNECT_TIMEOUT_S, JOIN_TIMEOUT_S = 10.0, 60.0
+CONNECT_TIMEOUT_S = 10.0
+JOIN_TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True)

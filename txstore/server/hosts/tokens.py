@@ -46,7 +46,8 @@ def digest(text: str) -> str:
 
 def issue(data_dir: DataDir, lifetime: timedelta = LIFETIME) -> JoinToken:
     """Returns a token with which any number of hosts can join until it expires."""
-    host, secret = data_dir.require_host(), secrets.token_hex(16)
+    host = data_dir.require_host()
+    secret = secrets.token_hex(16)
     _folder(data_dir).mkdir(mode=0o700, exist_ok=True)
     write_atomically(_folder(data_dir) / digest(secret), (datetime.now(UTC) + lifetime).isoformat())
     return JoinToken(secret, digest(data_dir.ca_file.read_text()), host.at(host.agent_port))

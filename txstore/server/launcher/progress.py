@@ -19,7 +19,8 @@ class ProgressDisplay:
     """Shows one step at a time. A step has a name, and details that change."""
 
     def __init__(self, out: TextIO, now: Callable[[], float] = time.monotonic) -> None:
-        self._out, self._now = out, now
+        self._out = out
+        self._now = now
         self._is_live = out.isatty() and os.environ.get("TERM", "dumb") != "dumb"
         self._name = self._detail = ""
         self._started_at = self._logged_at = 0.0

@@ -40,7 +40,9 @@ CRASH_SIGNALS = (signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, si
 REASON_LINES = 12
 POLL_INTERVAL_S = 1.0
 EXIT_POLL_S = 0.02  # no signal reports the end of a grandchild
-RUNNING, DOWN, DONE = "running", "down", "done"
+RUNNING = "running"
+DOWN = "down"
+DONE = "done"
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -121,7 +123,8 @@ class Supervisor:
         """Sends SIGTERM to all children, waits up to STOP_S, and then kills their process groups. It waits as long
         again for the processes that these have started, which do not end in the same instant."""
         descendants = psutil.Process().children(recursive=True)
-        before, deadline = self._signals, time.monotonic() + STOP_S
+        before = self._signals
+        deadline = time.monotonic() + STOP_S
         for child in self._children:
             child.terminate()
         while any(child.is_alive() for child in self._children) and self._signals == before:
@@ -203,7 +206,8 @@ class _Child:
 
     def reap(self) -> int:
         """Kills the process group and reaps the process. Returns its exit code, which is negative for a signal."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return 0
         with suppress(ProcessLookupError):
@@ -220,7 +224,8 @@ class _Child:
 
     def _runs_externally(self) -> bool:
         """Returns whether somebody else runs the program, and reports that once."""
-        was_external, self._is_external = self._is_external, is_locked(self.program.lock)
+        was_external = self._is_external
+        self._is_external = is_locked(self.program.lock)
         if self._is_external and not was_external:
             self._enter(RUNNING)
             who = f"{self.program.name} runs already, as {describe_process(self.program.pid_file)}"
@@ -242,7 +247,8 @@ class _Child:
                 process_group=0,
                 preexec_fn=lambda: die_with_parent(supervisor),
             )
-        self._started_at, self._has_pid_file = now, False
+        self._started_at = now
+        self._has_pid_file = False
         self._enter(RUNNING)
 
     def _enter(self, state: str) -> None:

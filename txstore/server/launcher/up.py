@@ -46,7 +46,8 @@ from txstore.server.launcher.progress import ProgressDisplay
 from txstore.server.launcher.supervisor import Program, ProgramState
 
 ENGINES = ("sqlite",)
-MAX_SHARDS, MAX_PORT = 999, 65_535
+MAX_SHARDS = 999
+MAX_PORT = 65_535
 FIRST_NODE_PORT = 7101
 METRICS_PORT_OFFSET = 2000
 # After an `up` is killed, the kernel needs a moment to release its ports.
@@ -170,7 +171,9 @@ def _sql_port(environment: Mapping[str, str], options: UpOptions) -> int:
 
 def _metrics_port(environment: Mapping[str, str], options: UpOptions) -> int:
     """Returns the metrics port of n1, or 0 for none. A default that does not fit beside the other ports becomes 0."""
-    nodes, highest, default = options.local_nodes, MAX_PORT - MAX_NODE, options.node_port + METRICS_PORT_OFFSET
+    nodes = options.local_nodes
+    highest = MAX_PORT - MAX_NODE
+    default = options.node_port + METRICS_PORT_OFFSET
     port = _integer(environment, "TXSTORE_METRICS_PORT", default if default <= highest else 0, 0, highest)
     if not port or (abs(port - options.node_port) >= nodes and not port <= options.web_port < port + nodes):
         return port
@@ -204,7 +207,8 @@ def _check_topology(topology: Topology, stored: Topology, data_dir: DataDir) -> 
         raise DataDirError(f"TXSTORE_ENGINE is one of: {', '.join(ENGINES)}; not {topology.engine!r}.")
     if data_dir.exists():
         for field in fields(Topology):
-            requested, actual = getattr(topology, field.name), getattr(stored, field.name)
+            requested = getattr(topology, field.name)
+            actual = getattr(stored, field.name)
             if requested != actual:
                 variable = f"TXSTORE_{field.name.upper()}"
                 message = f"{variable} is {requested}, but the data directory {data_dir.path} was made with {actual}."
@@ -415,12 +419,16 @@ def check_started(host: Host | None, states: list[ProgramState], was_ready: bool
 class ReadinessReporter:
     """Shows what the cluster is waiting for, and prints the welcome message once it is ready."""
 
-    POLL_S, HINT_INTERVAL_S = 0.2, 30.0
+    POLL_S = 0.2
+    HINT_INTERVAL_S = 30.0
 
     def __init__(
         self, data_dir: DataDir, options: UpOptions, not_ready_reason: Callable[[], str], steps: ProgressDisplay
     ) -> None:
-        self._data_dir, self._options, self._not_ready_reason, self._steps = data_dir, options, not_ready_reason, steps
+        self._data_dir = data_dir
+        self._options = options
+        self._not_ready_reason = not_ready_reason
+        self._steps = steps
         self.is_announced = False
         self._next_hint_at = time.monotonic() + self.HINT_INTERVAL_S
 
@@ -443,7 +451,9 @@ class ReadinessReporter:
 
 
 def welcome(data_dir: DataDir, options: UpOptions) -> str:
-    url, sql_url, curl = options.web_url, f"postgresql://admin@127.0.0.1:{options.sql_port}/txstore", "curl"
+    url = options.web_url
+    sql_url = f"postgresql://admin@127.0.0.1:{options.sql_port}/txstore"
+    curl = "curl"
     if host := options.host:
         sql_url = (
             f"postgresql://admin@{host.at(host.sql_port)}/txstore?sslmode=verify-full&sslrootcert={data_dir.ca_file}"

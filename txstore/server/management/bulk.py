@@ -23,7 +23,8 @@ TIMEOUT_S = 60.0  # for each batch or page
 def progress_bar(title: str) -> Iterator[Callable[..., None]]:
     """Yields a function that takes the number of rows so far, their share of the whole if that is known, and a new
     title."""
-    console, message = Console(stderr=True), TextColumn("{task.description}: {task.fields[rows]:,} rows", markup=False)
+    console = Console(stderr=True)
+    message = TextColumn("{task.description}: {task.fields[rows]:,} rows", markup=False)
     columns = message, BarColumn(), TaskProgressColumn(), TimeElapsedColumn()
     with Progress(
         *columns, console=console, transient=True, redirect_stdout=False, disable=not console.is_terminal

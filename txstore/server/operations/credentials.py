@@ -26,7 +26,8 @@ from txstore.server import store
 from txstore.server.config import tls
 from txstore.server.config.authority import certificates_of
 
-TIMEOUT_S, CHECK_TIMEOUT_S = 60.0, 3.0
+TIMEOUT_S = 60.0
+CHECK_TIMEOUT_S = 3.0
 _CREATE = f"""CREATE TABLE IF NOT EXISTS {CREDENTIALS_TABLE} (
     part INT, serial TEXT, role TEXT NOT NULL, name TEXT NOT NULL, rights TEXT NOT NULL, authority TEXT NOT NULL,
     expires TIMESTAMPTZ NOT NULL, is_revoked BOOLEAN NOT NULL, PRIMARY KEY (part, serial)
@@ -104,7 +105,8 @@ def certificate_facts() -> list[CertificateFacts]:
 
 
 def _host_facts() -> CertificateFacts:
-    data_dir, days = settings.DATA_DIR, {}
+    data_dir = settings.DATA_DIR
+    days = {}
     subject = f"n{host.node}" if (host := data_dir.host()) else CLUSTER
     own = [Path(files[0]) for server in tls.VARIABLES if (files := tls.own_files(server, os.environ))]
     files = [data_dir.ca_file, *map(data_dir.credential_file, FILES), data_dir.server_certificate_file, *own]

@@ -5,7 +5,10 @@ from typing import Any
 
 from txstore.protocol.ids import node_name
 
-MEMBER, LEAVING, WAITING, GONE = "member", "leaving", "waiting", "gone"
+MEMBER = "member"
+LEAVING = "leaving"
+WAITING = "waiting"
+GONE = "gone"
 STATES = (MEMBER, LEAVING, WAITING, GONE)
 
 ClusterStatus = dict[str, Any]
@@ -44,7 +47,8 @@ def members(status: ClusterStatus) -> list[NodeState]:
     for entry in status["nodes"]:
         node = entry["node"]
         state = LEAVING if node in leaving else MEMBER
-        is_up, is_ready = bool(entry["up"]), bool(entry["ready"])
+        is_up = bool(entry["up"])
+        is_ready = bool(entry["ready"])
         groups = groups_of(status, node)
         found.append(NodeState(node, state, entry["address"], leaving.get(node, 0), is_up, is_ready, groups))
     return sorted(found, key=lambda member: member.node)

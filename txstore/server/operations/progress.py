@@ -14,7 +14,9 @@ from txstore.server.config.data_dir import MANAGE
 from txstore.server.operations import placement
 from txstore.server.operations.members import ClusterStatus
 
-COMMAND_TIMEOUT_S, STATUS_TIMEOUT_S, POLL_INTERVAL_S = 10.0, 3.0, 0.5
+COMMAND_TIMEOUT_S = 10.0
+STATUS_TIMEOUT_S = 3.0
+POLL_INTERVAL_S = 0.5
 INTERRUPTED = 130
 CONTINUES_HINT = f"The cluster continues by itself; `{MANAGE} cluster placement` shows the progress."
 
@@ -52,7 +54,8 @@ def wait_for_group(
 
 
 def _wait(console: Console, pending: Callable[[], str], timeout: float) -> None:
-    deadline, previous = time.monotonic() + timeout, ""
+    deadline = time.monotonic() + timeout
+    previous = ""
     try:
         with console.status("waiting for the cluster") as line:
             while message := _poll(pending):

@@ -66,7 +66,8 @@ def alert(request: HttpRequest, id: int) -> HttpResponse:
     if settings.HOST_NODE and id // IDS_PER_HOST not in (0, settings.HOST_NODE):
         messages.warning(request, "That alert was recorded by another host. Nothing was changed; look for it here.")
         return redirect("alerts")
-    form, found = ReasonForm(_operator_post_data(request)), get_object_or_404(Alert, pk=id)
+    form = ReasonForm(_operator_post_data(request))
+    found = get_object_or_404(Alert, pk=id)
     if not form.is_valid():
         context = alert_pages.detail_context(found) | {"form": form}
         return render_page(request, "txstore/alert", "Alert", context, 400 if form.errors else 200)
@@ -83,7 +84,8 @@ def alert(request: HttpRequest, id: int) -> HttpResponse:
 @admin.site.admin_view
 def end_silence(request: HttpRequest, id: int) -> HttpResponse:
     _operator_post_data(request)
-    silence, now = get_object_or_404(Silence, pk=id), timezone.now()
+    silence = get_object_or_404(Silence, pk=id)
+    now = timezone.now()
     with transaction.atomic():
         if Silence.objects.filter(pk=id, until__gt=now).update(until=now):
             _log(request, f"end-silence {silence}", "The silence has ended.")
@@ -104,13 +106,17 @@ def _silence(request: HttpRequest, form: ReasonForm, check: str, subject: str) -
     if Silence.objects.filter(until__gt=timezone.now()).count() >= MAX_SILENCES:
         messages.error(request, f"Nothing was silenced, because there are {MAX_SILENCES} silences. End one first.")
         return
-    by, reason, until = request.user.get_username(), form.cleaned_data["reason"], form.until()
+    by = request.user.get_username()
+    reason = form.cleaned_data["reason"]
+    until = form.until()
     silence = Silence.objects.create(check_name=check, subject=subject, reason=reason, by=by, until=until)
     _log(request, f"silence {silence}", f"The silence lasts until {until:%Y-%m-%d %H:%M} UTC: {reason}")
 
 
 def _acknowledge(request: HttpRequest, form: ReasonForm, found: Alert) -> None:
-    by, reason, until = request.user.get_username(), form.cleaned_data["reason"], form.until()
+    by = request.user.get_username()
+    reason = form.cleaned_data["reason"]
+    until = form.until()
     acknowledgements.acknowledge(found, by, reason, until)
     _log(request, f"acknowledge {found}", f"The alert is acknowledged until {until:%Y-%m-%d %H:%M} UTC: {reason}")
 

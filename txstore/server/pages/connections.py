@@ -32,7 +32,8 @@ def index(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def live(request: HttpRequest) -> HttpResponse:
-    context, wanted = _listed(request), request.GET.get("q", "").strip().lower()
+    context = _listed(request)
+    wanted = request.GET.get("q", "").strip().lower()
     found = [each for each in context["connections"] if wanted in _searched_text(each)]
     found.sort(key=lambda each: (each.state == IDLE, -each.state_ms))
     states = sorted(Counter(each.state for each in context["connections"]).items())
@@ -53,7 +54,8 @@ def stop(request: HttpRequest, id: str, action: str) -> HttpResponse:
         context |= {"action": action, "connections": [each for each in context["connections"] if each.id == id]}
         return render_page(request, "txstore/connection_stop", "SQL connection", context)
     server = _server(request)
-    what, by = f"{action} connection {id} at {server}"[:200], request.user.get_username()
+    what = f"{action} connection {id} at {server}"[:200]
+    by = request.user.get_username()
     try:
         messages.info(request, audit.logged(what, by, "admin", lambda: _stop(server, action, id), str))
     except StoreError as error:

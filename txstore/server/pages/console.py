@@ -36,9 +36,14 @@ from txstore.protocol.requests import (
 from txstore.server import store
 from txstore.server.roles.admission import WRITE_SOME, is_admitted
 
-TIMEOUT_S, LISTING_S = 30, 2
-MAX_CHARACTERS, MAX_STATEMENTS = 100_000, 100
-MAX_ROWS, MAX_CELLS, MAX_CELL_CHARACTERS = 200, 10_000, 500  # MAX_CELLS is for all results together
+TIMEOUT_S = 30
+LISTING_S = 2
+MAX_CHARACTERS = 100_000
+MAX_STATEMENTS = 100
+# MAX_CELLS is for all results together
+MAX_ROWS = 200
+MAX_CELLS = 10_000
+MAX_CELL_CHARACTERS = 500
 EXCERPT_CHARACTERS = 80  # on each side of an error
 
 
@@ -76,7 +81,8 @@ def console(request: HttpRequest) -> HttpResponse:
 
 def database_context(request: HttpRequest) -> dict[str, Any]:
     """Returns the database that the request names, and those that a page offers."""
-    chosen, names = dbname_of(request), set[str]()
+    chosen = dbname_of(request)
+    names = set[str]()
     with suppress(StoreError):
         names = {each.name for each in store.cluster().databases(timeout=LISTING_S) if each.allows_connections}
     return {"dbname": chosen, "databases": sorted(names | {chosen})}
@@ -116,7 +122,8 @@ def _command(sql: str, tokens: list[Token]) -> Command:
 def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, timeout_s: float, key: str) -> Reply:
     if not 1 <= len(commands) <= MAX_STATEMENTS:
         raise BadRequest(f"the console runs 1 to {MAX_STATEMENTS} statements at once, not {len(commands)}")
-    cluster, may_write = store.on_behalf_of(user, dbname), bool(key) and is_admitted(user, WRITE_SOME)
+    cluster = store.on_behalf_of(user, dbname)
+    may_write = bool(key) and is_admitted(user, WRITE_SOME)
     only_reads = all(each.kind == classifier.READ for each in commands)
     session = json.dumps({"pid": 0, "settings": {}})
     statements = [Statement(each.sql, as_text=True, session=session) for each in commands]
@@ -132,7 +139,8 @@ def _submit(user: User, dbname: str, commands: list[Command], max_rows: int, tim
 
 def _first_rows(cluster: Cluster, request: Request, max_rows: int) -> Reply:
     """Reads pages of a query until it has more than `max_rows` rows, so that a large table costs little."""
-    deadline, (statement,) = time.monotonic() + request.timeout_ms / 1_000, request.statements
+    deadline = time.monotonic() + request.timeout_ms / 1_000
+    (statement,) = request.statements
     statement.page = PageRequest(max_rows + 1)
     reply = cluster.submit(request)
     for result in reply.results:
@@ -165,7 +173,8 @@ def _shortened(value: str | None) -> str | None:
 
 def _failure(error: StoreError, sql: str, commands: list[Command]) -> dict[str, Any]:
     """An error without a position points to its statement, if there are several."""
-    info, position = error.info, error.info.detail.get("position", 0)
+    info = error.info
+    position = error.info.detail.get("position", 0)
     failure: dict[str, Any] = {"info": info, "has_key": ids.is_key(info.transaction)}
     if 0 <= info.statement < len(commands) and (position or len(commands) > 1):
         failure["place"] = _place(sql, commands[info.statement].start + max(0, position - 1))
@@ -173,7 +182,8 @@ def _failure(error: StoreError, sql: str, commands: list[Command]) -> dict[str, 
 
 
 def _place(sql: str, at: int) -> dict[str, Any]:
-    before, rest = sql[:at].rpartition("\n")[2], sql[at:].partition("\n")[0][:EXCERPT_CHARACTERS]
+    before = sql[:at].rpartition("\n")[2]
+    rest = sql[at:].partition("\n")[0][:EXCERPT_CHARACTERS]
     word = re.match(r"\w+|.?", rest)[0]
     excerpt = {"before": before[-EXCERPT_CHARACTERS:], "word": word or " ", "after": rest[len(word) :]}
     return excerpt | {"at": at, "line": sql.count("\n", 0, at) + 1, "column": len(before) + 1}

@@ -75,7 +75,8 @@ def read(file: str) -> RenderedPage:
 def _anchor(title: str, before: list[Heading]) -> str:
     """Returns a heading's anchor as GitHub makes it. A repeated heading gets a number."""
     anchor = first = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
-    taken, number = {heading.anchor for heading in before}, 0
+    taken = {heading.anchor for heading in before}
+    number = 0
     while anchor in taken:
         number += 1
         anchor = f"{first}-{number}"

@@ -29,7 +29,8 @@ from txstore.server.operations.tasks import run_in_worker
 
 def _context(status: ClusterStatus) -> dict[str, Any]:
     """Returns the page's context for a wide status."""
-    found, groups = members(status), len(status["groups"])
+    found = members(status)
+    groups = len(status["groups"])
     current = [each for each in found if each.state in (MEMBER, LEAVING)]
     return {
         "members": current,
@@ -67,7 +68,8 @@ def nodes_live(request: HttpRequest) -> HttpResponse:
 @admin.site.admin_view
 def add(request: HttpRequest, node: int) -> HttpResponse:
     _require_operator(request)
-    by, message = request.user.get_username(), f"{node_name(node)} was added."
+    by = request.user.get_username()
+    message = f"{node_name(node)} was added."
     return _run_command(request, lambda: run_in_worker(audit.add_node, [node], by, "admin"), lambda _: message)
 
 
@@ -91,7 +93,8 @@ def leave(request: HttpRequest, node: int) -> HttpResponse:
 
 
 def _leave(request: HttpRequest, node: int, successor: int) -> HttpResponse:
-    by, fewer_replicas = request.user.get_username(), request.POST.get("fewer") == "on"
+    by = request.user.get_username()
+    fewer_replicas = request.POST.get("fewer") == "on"
 
     def command() -> NodeRemovals:
         if successor:

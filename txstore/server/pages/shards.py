@@ -23,7 +23,9 @@ from txstore.server.models import OPERATE
 from txstore.server.operations import audit, placement
 from txstore.server.operations.tasks import run_in_worker
 
-ENDED_MOVES_SHOWN, OBSTACLES_SHOWN, SHARDS_SHOWN = 10, 5, 12
+ENDED_MOVES_SHOWN = 10
+OBSTACLES_SHOWN = 5
+SHARDS_SHOWN = 12
 
 
 @staff_page

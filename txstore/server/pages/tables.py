@@ -25,7 +25,8 @@ from txstore.server import store
 from txstore.server.pages import console
 
 TIMEOUT_S = 5
-PAGE_SIZE, FIRST_ROWS = 100, 20
+PAGE_SIZE = 100
+FIRST_ROWS = 20
 ORDERS = {
     "rows": "Rows",
     "bytes": "Size",
@@ -71,7 +72,8 @@ def index(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def index_live(request: HttpRequest) -> HttpResponse:
-    context, wanted = _context(request), request.GET.get("q", "").strip().lower()
+    context = _context(request)
+    wanted = request.GET.get("q", "").strip().lower()
     order = request.GET.get("by") if request.GET.get("by") in ORDERS else ""
     rows = []
     for name, table in context["tables"].items():
@@ -93,7 +95,8 @@ def detail(request: HttpRequest) -> HttpResponse:
 
 @staff_fragment
 def detail_live(request: HttpRequest) -> HttpResponse:
-    context, name = _context(request), request.GET.get("name", "")
+    context = _context(request)
+    name = request.GET.get("name", "")
     if table := context["tables"].get(name):
         context |= {
             "table": table,
@@ -119,7 +122,8 @@ def first_rows(request: HttpRequest) -> HttpResponse:
 def _context(request: HttpRequest) -> dict[str, Any]:
     try:
         tables = _tables(console.dbname_of(request))
-        answer, shards = _sizes.get(fresh_s=1), store.cluster().shards(TIMEOUT_S)
+        answer = _sizes.get(fresh_s=1)
+        shards = store.cluster().shards(TIMEOUT_S)
     except StoreError as error:
         return {"tables": {}, "error": str(error)}
     live = {shard.name for shard in shards}
@@ -130,7 +134,8 @@ def _context(request: HttpRequest) -> dict[str, Any]:
 
 def _tables(dbname: str) -> dict[str, Table]:
     """Returns the users' tables in the order of their names. Raises a StoreError."""
-    cluster, parts = store.cluster(), defaultdict[str, list[SchemaObject]](list)
+    cluster = store.cluster()
+    parts = defaultdict[str, list[SchemaObject]](list)
     namespaces = [each.namespace for each in cluster.databases(dbname, TIMEOUT_S)]
     objects = {
         each.local_name: each for each in cluster.definitions(TIMEOUT_S) if namespace_of(each.name) in namespaces

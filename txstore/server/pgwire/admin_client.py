@@ -19,8 +19,11 @@ from txstore.server import store
 from txstore.server.config import tls
 
 ADMIN_USER = "txstore admin"  # the name of a Django user cannot have a space
-LIST, CANCEL, END = "list", "cancel", "end"
-ACTIVE, IDLE = "active", "idle"
+LIST = "list"
+CANCEL = "cancel"
+END = "end"
+ACTIVE = "active"
+IDLE = "idle"
 TIMEOUT_S = 3
 ANY_USER = "*"  # in the id of a connection
 

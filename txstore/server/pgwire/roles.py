@@ -53,17 +53,20 @@ class _Parser:
             return self._membership(verb == "grant")
         noun = tokens.next()
         if verb == "drop":
-            if_exists, names = bool(tokens.take("if exists")), self._names()
+            if_exists = bool(tokens.take("if exists"))
+            names = self._names()
             return lambda editor: editor.drop(names, if_exists)
         if verb == "alter":
             return self._alter()
-        name, change = self._name(), self._options(is_new=True)
+        name = self._name()
+        change = self._options(is_new=True)
         change.flags.setdefault("login", noun == "user")
         return lambda editor: editor.create(name, change)
 
     def _alter(self) -> Edit:
         tokens = self._tokens
-        is_all, name = tokens.peek() == "all", self._name()
+        is_all = tokens.peek() == "all"
+        name = self._name()
         if is_all or tokens.take("in database"):
             raise NotSupported("ALTER ROLE ALL, and ALTER ROLE … IN DATABASE: use ALTER DATABASE … SET")
         if tokens.take("rename to"):
@@ -83,14 +86,17 @@ class _Parser:
     def _membership(self, is_member: bool) -> Edit:
         tokens = self._tokens
         has_option = tokens.take("admin option for", "inherit option for", "set option for")
-        granted, _, members = self._names(), tokens.expect("to" if is_member else "from"), self._names()
+        granted = self._names()
+        _ = tokens.expect("to" if is_member else "from")
+        members = self._names()
         tokens.take(*(["with inherit true"] if is_member else ["cascade", "restrict"]))
         if has_option or tokens.take("with", "granted by", ","):
             raise NotSupported("ADMIN, INHERIT, SET and GRANTED BY for a membership: leave them out")
         return lambda editor: editor.set_membership(granted, members, is_member)
 
     def _options(self, is_new: bool) -> RoleChange:
-        tokens, change = self._tokens, RoleChange()
+        tokens = self._tokens
+        change = RoleChange()
         tokens.take("with")
         while tokens.peek():
             option = tokens.take(*_FLAGS, "password", "encrypted password")

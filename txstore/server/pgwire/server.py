@@ -33,7 +33,8 @@ from txstore.server.pgwire.links import Links
 from txstore.server.pgwire.relay import Relay
 from txstore.server.state import follower
 
-MAX_CONNECTIONS, MAX_UNAUTHENTICATED = 4_000, 256
+MAX_CONNECTIONS = 4_000
+MAX_UNAUTHENTICATED = 256
 LOGIN_TIMEOUT_S = 10.0
 DISCOVERY_BEATS = 10  # it reads the addresses of the nodes again after this many heartbeats
 
@@ -52,7 +53,8 @@ class PgwireServer:
 
     async def serve(self, address: str, port: int) -> None:
         """Runs until SIGTERM or SIGINT, and then rolls back the open transactions."""
-        loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        stopping = asyncio.Event()
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
         for signum in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(signum, stopping.set)

@@ -24,9 +24,16 @@ from txstore.server.pgwire.users import Login
 MAX_STARTUP_BYTES = 10_000  # of a message before the log-in
 MAX_PROXY_BYTES = 107
 # There is no limit for a name alone, because anybody could then lock an application out.
-USER_AT_ADDRESS, ADDRESS = AttemptLimit(10, 60), AttemptLimit(100, 60)
-_VERSION, _CANCEL, _TLS, _GSS = 3 << 16, 80877102, 80877103, 80877104
-_OK, _SASL, _CHALLENGE, _FINAL = 0, 10, 11, 12
+USER_AT_ADDRESS = AttemptLimit(10, 60)
+ADDRESS = AttemptLimit(100, 60)
+_VERSION = 3 << 16
+_CANCEL = 80877102
+_TLS = 80877103
+_GSS = 80877104
+_OK = 0
+_SASL = 10
+_CHALLENGE = 11
+_FINAL = 12
 _PROXY = re.compile(rb"PROXY (?:TCP[46] ([0-9a-fA-F:.]+) |UNKNOWN).*\r\n")
 _OPTION = re.compile(r"(?:-c\s*+|--)([^=\s]++)=((?:\\.|[^\\\s])*+)\s*+")
 
@@ -71,7 +78,8 @@ async def negotiate(
         raise FatalError("connections must use TLS", "28000", "Connect with sslmode=verify-full sslrootcert=ca.crt.")
     if tls is not None and not channel.is_encrypted and not ipaddress.ip_address(channel.address).is_loopback:
         raise FatalError("connections from other machines must use TLS", "28000", "Connect with sslmode=verify-full.")
-    fields, parameters = MessageReader(body[4:]), dict[str, str]()
+    fields = MessageReader(body[4:])
+    parameters = dict[str, str]()
     while name := fields.string():
         parameters[name] = fields.string()
     unknown = [name for name in parameters if name.startswith("_pq_.")]
@@ -82,7 +90,8 @@ async def negotiate(
 
 async def authenticate(channel: FrontendChannel, parameters: dict[str, str], tls: TlsConfig | None) -> Account:
     """Raises FatalError unless the client knows the password of a user who may read."""
-    name, address = parameters.get("user", "")[:200], normalize_address(channel.address)
+    name = parameters.get("user", "")[:200]
+    address = normalize_address(channel.address)
     login = await users.run_login_step(address, lambda: _login_of(name))
     binding = tls.binding if tls is not None and channel.is_encrypted else b""
     exchange = scram.ScramServer(name, login and login.verifier, binding)

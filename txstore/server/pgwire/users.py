@@ -24,7 +24,8 @@ MAX_CONNECTIONS = 1_000
 T = TypeVar("T")
 
 # Unauthenticated clients can keep the first thread busy, so the checks of open sessions have their own.
-_LOGIN_THREAD, _RECHECK_THREAD = ThreadPoolExecutor(1, "logs users in"), ThreadPoolExecutor(1, "checks users")
+_LOGIN_THREAD = ThreadPoolExecutor(1, "logs users in")
+_RECHECK_THREAD = ThreadPoolExecutor(1, "checks users")
 _ROLE_THREAD = ThreadPoolExecutor(1, "changes roles")
 _edit_locks = WeakValueDictionary[int, asyncio.Lock]()  # by user
 _login_locks = WeakValueDictionary[str, asyncio.Lock]()  # by address

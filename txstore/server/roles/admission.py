@@ -12,7 +12,8 @@ from txstore.server import store
 from txstore.server.models import CONNECT, READ, WRITE
 from txstore.server.state import remote, roles
 
-READ_SOME, WRITE_SOME = "read some", "write some"
+READ_SOME = "read some"
+WRITE_SOME = "write some"
 HOLD_LOCKS = "hold locks"  # while its SQL session is idle
 PERMISSIONS = {READ_SOME: READ, WRITE_SOME: WRITE, HOLD_LOCKS: WRITE}
 

@@ -47,7 +47,8 @@ class RoleEditor:
         self.set_membership([name], change.members, True)
 
     def alter(self, name: str, change: RoleChange) -> None:
-        account, flags = self._account(name), change.flags
+        account = self._account(name)
+        flags = change.flags
         if flags or self._acting != {self._id(name)}:
             self._require_superuser("alter role")
         if isinstance(account, User):
@@ -86,7 +87,8 @@ class RoleEditor:
             if if_exists and name not in self._ids:
                 self.notices.append(f'role "{name}" does not exist, skipping')
                 continue
-            account, id = self._account(name), self._ids.pop(name)
+            account = self._account(name)
+            id = self._ids.pop(name)
             if id in self._acting:
                 raise BadRequest("current user cannot be dropped", sqlstate="55006")
             if used := store.cluster().access_summary([id], remote.TIMEOUT_S).object:
@@ -101,7 +103,8 @@ class RoleEditor:
 
     def set_membership(self, granted: list[str], members: list[str], is_member: bool) -> None:
         for name, member in [(name, member) for name in granted for member in members]:
-            id, account = self._id(name), self._account(member)
+            id = self._id(name)
+            account = self._account(member)
             self._require_superuser(f'{"grant" if is_member else "revoke"} role "{name}"')
             if is_member and self._id(member) in memberships(roles.current(), id):
                 raise BadRequest(f'role "{name}" is a member of role "{member}"', sqlstate="0LP01")

@@ -42,7 +42,8 @@ def register(user: AbstractUser, service: str, name: str, **fields: Any) -> Inst
 
 
 def _save(user: AbstractUser, service: str, name: str, fields: dict[str, Any]) -> ServiceInstance:
-    fields, now = dict(fields), timezone.now()
+    fields = dict(fields)
+    now = timezone.now()
     row, is_new = ServiceInstance.objects.get_or_create(
         service=service, name=name, defaults={"owner": user, "registered_at": now, **fields}
     )

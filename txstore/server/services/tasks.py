@@ -14,7 +14,8 @@ from txstore.http_client import DeadlineConnection
 from txstore.server.models import ServiceInstance
 from txstore.server.state import follower
 
-TIMEOUT_S, CONCURRENCY = 2.0, 32
+TIMEOUT_S = 2.0
+CONCURRENCY = 32
 RETENTION = timedelta(days=3)
 
 _probing = threading.Lock()

@@ -47,7 +47,8 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def commit(self) -> None:
         """Raises StoreError after a rollback, which `atomic` would only make for a DatabaseError."""
-        before, self.rows_before = self.rows_before, {}
+        before = self.rows_before
+        self.rows_before = {}
         try:
             if before:
                 replica.publish(before)

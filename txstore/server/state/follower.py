@@ -100,7 +100,8 @@ def _refresh(timeout_s: float) -> None:
             began_at = time.monotonic()
             replica.pull(timeout_s)
             _announce()
-            _current_at, remote.is_silent = began_at, False
+            _current_at = began_at
+            remote.is_silent = False
     except StoreError:
         remote.is_silent = True
         raise

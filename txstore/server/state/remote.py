@@ -20,7 +20,9 @@ from txstore.server import store
 from txstore.server.state.tables import Changes, Rows
 
 TABLE = STATE_TABLE
-QUICK_TIMEOUT_S, TIMEOUT_S, CREATE_TIMEOUT_S = 1.0, 5.0, 30.0
+QUICK_TIMEOUT_S = 1.0
+TIMEOUT_S = 5.0
+CREATE_TIMEOUT_S = 30.0
 ROW_TIMEOUT_S = 0.005  # a write gets this much more for each row
 PAGE_ROWS = 2_000
 NOT_EMPTY = "55000"
@@ -86,7 +88,8 @@ class Snapshot:
                 raise
             _set_up_cluster()
             return
-        self._ts, asked_at = reply.ts, math.inf
+        self._ts = reply.ts
+        asked_at = math.inf
         for (text,) in reply.results[0].rows:
             self.head = decode(text)
 

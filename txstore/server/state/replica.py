@@ -79,7 +79,8 @@ def pull(timeout_s: float) -> None:
     """Brings the replica up to date, or fills a store that has no shared rows. Raises StoreError."""
     global has_stale_users
     while True:
-        local, snapshot = head(), Snapshot(timeout_s)
+        local = head()
+        snapshot = Snapshot(timeout_s)
         if not snapshot.head:
             with transaction.atomic():
                 if _fill_store():

@@ -67,7 +67,9 @@ def _derive() -> dict[int, Role]:
     for permission, built_in in ((READ, READ_ALL), (WRITE, ADMIN)):
         for id in _holders(permission):
             member_of[id].append(built_in)
-    ids, creators, names = {*found, *[each.id for each in BUILT_IN]}, _holders(CREATE_DATABASE), set[str]()
+    ids = {*found, *[each.id for each in BUILT_IN]}
+    creators = _holders(CREATE_DATABASE)
+    names = set[str]()
     for id, each in found.items():
         name = role_name(each.name, id, each.name in names)
         found[id] = Role(id, name, tuple(sorted(ids.intersection(member_of[id]))), each.may_log_in, id in creators)
@@ -109,7 +111,8 @@ def _publish() -> None:
             return
         copy = store.cluster().roles_version(remote.TIMEOUT_S)
         replica.pull(remote.TIMEOUT_S)
-        versions, wanted = _versions(), tuple(current().values())
+        versions = _versions()
+        wanted = tuple(current().values())
         if versions != _versions():  # another process has changed the replica between two queries
             continue
         if roles.digest_of(wanted) == copy.digest:

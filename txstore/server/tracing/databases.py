@@ -50,7 +50,8 @@ def two_phase_commit(databases: Mapping[str, str]) -> Iterator[None]:
 
 @contextmanager
 def _span(operation: str, database: str) -> Iterator[None]:
-    name, attributes = f"{operation} {database}", {"db.system.name": "postgresql", "txstore.database": database}
+    name = f"{operation} {database}"
+    attributes = {"db.system.name": "postgresql", "txstore.database": database}
     with tracer.start_as_current_span(
         name, kind=trace.SpanKind.CLIENT, attributes=attributes, **WITHOUT_MESSAGES
     ) as span:

@@ -36,7 +36,8 @@ class RequestSpans:
         provider = TracerProvider(resource=resource, shutdown_on_exit=False)
         provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
         trace.set_tracer_provider(provider)
-        self._get_response, self._fetcher = get_response, StepFetcher(store.cluster, tracer)
+        self._get_response = get_response
+        self._fetcher = StepFetcher(store.cluster, tracer)
         self._fetcher.start()
 
     def __call__(self, request: HttpRequest) -> HttpResponse:
@@ -44,9 +45,11 @@ class RequestSpans:
             return self._get_response(request)
         arrived = request.META.get(ARRIVED_KEY) or time.monotonic()
         queued_s = time.monotonic() - arrived
-        start_ns, caller = time.time_ns() - int(queued_s * 1e9), callers_context(request.META)
+        start_ns = time.time_ns() - int(queued_s * 1e9)
+        caller = callers_context(request.META)
         span = tracer.start_span(request.method, caller, trace.SpanKind.SERVER, start_time=start_ns)
-        response, attempts = None, list[str]()
+        response = None
+        attempts = list[str]()
         token = attempt_ids.set(attempts)
         try:
             with trace.use_span(span, **WITHOUT_MESSAGES):
@@ -64,7 +67,8 @@ class RequestSpans:
     ) -> None:
         """Ends the span. `response` is None if the caller hung up or the request ran out of time."""
         attributes = _attributes(request, response)
-        status, reply = getattr(response, "status_code", 0), getattr(response, "data", None)
+        status = getattr(response, "status_code", 0)
+        reply = getattr(response, "data", None)
         id = request.resolver_match.kwargs.get("id", "")
         may_have_ended = status in (409, 504) or getattr(reply, "state", "") in ("committed", "aborted")
         if id and request.method == "POST" and may_have_ended and not request.path.endswith("/fence"):
@@ -82,7 +86,8 @@ class RequestSpans:
 
 
 def _attributes(request: HttpRequest, response: Any) -> dict[str, Any]:
-    match, reply = request.resolver_match, getattr(response, "data", None)
+    match = request.resolver_match
+    reply = getattr(response, "data", None)
     attributes = {
         "http.request.method": request.method,
         "http.route": "/" + re.sub(r"<\w+:(\w+)>", r"{\1}", match.route),

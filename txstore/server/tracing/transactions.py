@@ -89,10 +89,12 @@ def _filter(steps: list[TraceStep], *names: str) -> list[TraceStep]:
     return [step for step in steps if step.step in names]
 
 
-PER_SECOND, PER_QUOTA = 30, 10
+PER_SECOND = 30
+PER_QUOTA = 10
 MAX_WAITING = 200
 LOOKUPS_AFTER_S = (0.1, 1.0, 5.0)  # the shards commit after the caller has its answer
-PAUSE_S, TIMEOUT_S = 0.1, 4.0
+PAUSE_S = 0.1
+TIMEOUT_S = 4.0
 
 
 @dataclass
@@ -109,11 +111,14 @@ class StepFetcher:
     def __init__(
         self, cluster: Callable[[], Cluster], tracer: Tracer, now: Callable[[], float] = time.monotonic
     ) -> None:
-        self._cluster, self._tracer, self._now = cluster, tracer, now
+        self._cluster = cluster
+        self._tracer = tracer
+        self._now = now
         self._lock = threading.Lock()
         self._waiting: deque[_PendingTrace] = deque()
         self._exported: deque[str] = deque(maxlen=1_000)  # a caller may repeat a commit or a rollback
-        self._second, self._used = 0, Counter[Hashable]()
+        self._second = 0
+        self._used = Counter[Hashable]()
 
     def start(self) -> None:
         threading.Thread(target=self._run, name="tracing", daemon=True).start()
@@ -123,7 +128,8 @@ class StepFetcher:
         `may_be_open` and has not ended, it is left to the later request that ends it."""
         with self._lock:
             if (second := int(self._now())) != self._second:
-                self._second, self._used = second, Counter()
+                self._second = second
+                self._used = Counter()
             is_used_up = self._used[quota_key] >= PER_QUOTA or self._used.total() >= PER_SECOND
             if is_used_up or len(self._waiting) >= MAX_WAITING:
                 return False

@@ -70,7 +70,9 @@ class CallerCache:
 PHASES = 10
 ANONYMOUS_SHARE = 8
 BYTES_PER_SECOND = 8 << 20
-ANONYMOUS_PER_SECOND, MIN_PER_ADDRESS = 200, 4  # each blocks the event loop for half a millisecond (measured)
+# each blocks the event loop for half a millisecond (measured)
+ANONYMOUS_PER_SECOND = 200
+MIN_PER_ADDRESS = 4
 
 
 class LimitedConnection(Protocol):
@@ -152,7 +154,8 @@ class ConnectionLimiter:
             owned[connection] = None
         else:
             self.remove(connection)
-            connection.owner, connection.is_authenticated = owner, is_authenticated
+            connection.owner = owner
+            connection.is_authenticated = is_authenticated
             self.add(connection)
 
     def received(self, connection: LimitedConnection, size: int) -> None:
@@ -266,7 +269,8 @@ class FairQueue(Generic[JobT]):
         start: Callable[[JobT], None],
         may_begin: Callable[[str], bool],
     ) -> None:
-        self._free, self._reserve = threads, threads // 2
+        self._free = threads
+        self._reserve = threads // 2
         self._max_per_caller = max_per_caller
         self._max_queued = max_queued
         self._start = start
@@ -325,17 +329,22 @@ class FairQueue(Generic[JobT]):
 
     def _next(self) -> str | None:
         """Returns the waiting caller that has the fewest threads and may have another."""
-        found, fewest = None, max(1, min(self._free - self._reserve, self._max_per_caller))
+        found = None
+        fewest = max(1, min(self._free - self._reserve, self._max_per_caller))
         for caller, jobs in self._callers.items():
             if jobs.waiting and len(jobs.running) < fewest and self._may_begin(caller):
-                found, fewest = caller, len(jobs.running)
+                found = caller
+                fewest = len(jobs.running)
         return found
 
 
 TARGET_LAG_S = 0.01
 # The rate shrinks by this factor for each TARGET_LAG_S of lag, or else grows by this much.
-RATE_DECREASE, RATE_INCREASE = 0.9, 0.004
-MIN_RATE, MAX_RATE = 0.05, 2.0  # CPU seconds per second; password hashes run in parallel, so this can exceed 1
+RATE_DECREASE = 0.9
+RATE_INCREASE = 0.004
+# CPU seconds per second; password hashes run in parallel, so this can exceed 1
+MIN_RATE = 0.05
+MAX_RATE = 2.0
 CHEAP_S = 0.01  # the allowance is for callers whose requests take less on average
 ALLOWANCE = 0.1  # a user's CPU seconds per second, which are about 50 point reads
 ANONYMOUS_ALLOWANCE = 0.01  # the same for an address without credentials, of which an attacker can have many
@@ -411,7 +420,8 @@ class CpuThrottle:
         )
         self._rate = min(MAX_RATE, max(MIN_RATE, rate))
         now = self._clock()
-        elapsed_s, self._observed_at = now - self._observed_at, now
+        elapsed_s = now - self._observed_at
+        self._observed_at = now
         decay = math.exp(-elapsed_s / DECAY_S)
         self._usage = {caller: used * decay for caller, used in self._usage.items() if used > CHEAP_S / 100}
         self._ledger.repay(self._rate * elapsed_s, privileged=self._admins)

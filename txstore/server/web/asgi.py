@@ -43,7 +43,9 @@ SHARED_PATHS = tuple(SHARED_S)
 MAX_SHARED_JOBS = 64  # a caller can vary the Host header, and each job keeps its answer
 HEALTH_PATHS = (*SHARED_PATHS, "/api/v1/health")
 # These threads are reserved for their kind of request.
-HEALTH_THREADS, PAGE_THREADS, ANONYMOUS_THREADS = 8, 16, 8
+HEALTH_THREADS = 8
+PAGE_THREADS = 16
+ANONYMOUS_THREADS = 8
 MAX_ANONYMOUS_BODY_BYTES = 64 << 10
 CANCELLED_S = 0.1  # the CPU time charged for a cancelled request, for which nodes kill and replace worker processes
 PAUSE_S = 0.1
@@ -135,20 +137,25 @@ class AsgiApplication:
         self._handler = partial(call_application, application)
         self._callers = CallerCache()
         self._shared_jobs: dict[tuple[Any, ...], HttpJob] = {}  # the latest request for each shared answer
-        self._throttle, self._switch_interval_s = CpuThrottle(), sys.getswitchinterval()
-        self._jobs, self._is_monitoring = 0, False
+        self._throttle = CpuThrottle()
+        self._switch_interval_s = sys.getswitchinterval()
+        self._jobs = 0
+        self._is_monitoring = False
         self._users = self._new_queue(limits.threads)
         self._pages = self._new_queue(PAGE_THREADS)
         self._anonymous_pages = self._new_queue(ANONYMOUS_THREADS)
         self._anonymous_api = self._new_queue(ANONYMOUS_THREADS)
         self._health = self._new_queue(HEALTH_THREADS)
-        self._threads, self._gc_trigger, self._streams = ThreadPool(), GcTrigger(), sse.EventStreams(limits)
+        self._threads = ThreadPool()
+        self._gc_trigger = GcTrigger()
+        self._streams = sse.EventStreams(limits)
         queues = (self._users, self._pages, self._anonymous_pages, self._anonymous_api, self._health)
         metrics.gauges["txstore_http_requests_waiting"] = lambda: sum(queue.waiting for queue in queues)
 
     async def __call__(self, scope: Any, receive: Callable[..., Any], send: Callable[..., Any]) -> None:
         connection: HttpConnection = scope["state"]["connection"]
-        start, headers = time.monotonic(), dict(scope["headers"])
+        start = time.monotonic()
+        headers = dict(scope["headers"])
         caller = self._callers.of(headers, connection.address)
         is_stream = sse.is_stream_request(scope, headers)
         scope = sse.resumed(scope, headers) if is_stream else scope
@@ -286,7 +293,8 @@ class AsgiApplication:
     def _on_done(self, job: HttpJob, response: RawResponse | None, environ: dict[str, Any], cpu_s: float) -> None:
         """Finishes the job on the event loop."""
         self._threads.done()
-        name, allowance = job.caller.name, ALLOWANCE if job.caller.is_authenticated else ANONYMOUS_ALLOWANCE
+        name = job.caller.name
+        allowance = ALLOWANCE if job.caller.is_authenticated else ANONYMOUS_ALLOWANCE
         charged_s = cpu_s + (CANCELLED_S if job.cancel_scope.is_cancelled else 0.0)
         self._throttle.charge(name, charged_s, allowance, is_admin=job.queue is self._pages)
         if response is not None:

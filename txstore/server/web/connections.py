@@ -23,7 +23,8 @@ from txstore.server.web.responses import problem
 UPGRADE_HEADER = re.compile(rb"\r\nupgrade:", re.IGNORECASE)
 RATE = 64 << 10
 MAX_HEAD_BYTES = 64 << 10
-MAX_HEADERS, MAX_PIPELINED = 200, 64
+MAX_HEADERS = 200
+MAX_PIPELINED = 64
 """One packet can bring thousands of headers or of whole requests. The parser stops where there are too many."""
 MAX_REQUEST_BYTES = MAX_MESSAGE_BYTES + (12 << 20)
 """The server refuses a body over the API's limit, but reads and discards it, so that the sender gets to see the error.
@@ -55,7 +56,8 @@ class HttpConnection(HttpToolsProtocol):
         self.body_bytes = 0
         self.is_paused = self.is_streaming = False
         self._early = b""  # bytes of the first request that arrived during a pause
-        self._limiter, self._limits = limiter, limits
+        self._limiter = limiter
+        self._limits = limits
         self._since = time.monotonic()
         self._is_arriving = True  # a request is arriving, or the first one is expected
         self._has_head = self._has_responded = False
@@ -104,8 +106,12 @@ class HttpConnection(HttpToolsProtocol):
         super().on_message_begin()
         self.scope["state"]["connection"] = self
         self._limiter.on_request(self)
-        self._since, self._received, self._transferred = time.monotonic(), 0, 0
-        self._is_arriving, self._has_head, self._has_responded = True, False, False
+        self._since = time.monotonic()
+        self._received = 0
+        self._transferred = 0
+        self._is_arriving = True
+        self._has_head = False
+        self._has_responded = False
 
     def on_headers_complete(self) -> None:
         self._has_head = True
@@ -145,8 +151,12 @@ class HttpConnection(HttpToolsProtocol):
 
     def on_response(self, size: int, owner: str, is_authenticated: bool) -> None:
         """Records that a response of `size` bytes is about to be sent."""
-        self.job, self.body_bytes, self._has_responded = None, 0, True
-        self._since, self._sent, self._transferred = time.monotonic(), size, 0
+        self.job = None
+        self.body_bytes = 0
+        self._has_responded = True
+        self._since = time.monotonic()
+        self._sent = size
+        self._transferred = 0
         self._limiter.touch(self, owner, is_authenticated)
 
     def mark_disconnected(self, scope: Any) -> None:
@@ -182,7 +192,9 @@ class HttpConnection(HttpToolsProtocol):
         far."""
         if now - self._since <= self._limits.read_s:
             return False
-        passed, self._since, self._transferred = transferred - self._transferred, now, transferred
+        passed = transferred - self._transferred
+        self._since = now
+        self._transferred = transferred
         return passed < RATE * self._limits.read_s
 
     def pause(self) -> None:
@@ -195,7 +207,8 @@ class HttpConnection(HttpToolsProtocol):
             self._since = time.monotonic()  # nothing could arrive until now
         if not self.transport.is_closing():
             self.flow.resume_reading()
-            early, self._early = self._early, b""
+            early = self._early
+            self._early = b""
             if early:
                 self.data_received(early)
 

@@ -41,7 +41,9 @@ class TlsLayer(asyncio.Protocol):
             self._inner.data_received(plain)
 
     def connection_lost(self, error: Exception | None) -> None:
-        inner, self._inner = self._inner, None  # breaks the reference cycle
+        # breaks the reference cycle
+        inner = self._inner
+        self._inner = None
         inner.connection_lost(error)
 
     def pause_writing(self) -> None:

@@ -30,13 +30,17 @@ class HttpJob:
     def __init__(
         self, scope: Any, body: bytes, caller: Caller, queue: FairQueue[HttpJob], handler: Handler, limits: WebLimits
     ) -> None:
-        self.scope, self.body, self.caller, self.handler = scope, body, caller, handler
+        self.scope = scope
+        self.body = body
+        self.caller = caller
+        self.handler = handler
         self.cancel_scope = CancelScope()
         self.response: asyncio.Future[RawResponse | None] = asyncio.get_running_loop().create_future()
         self.queue = queue
         self._started = False
         self.arrived = now = time.monotonic()
-        self._deadline, self._request_deadline = now + limits.queue_s, now + limits.request_s
+        self._deadline = now + limits.queue_s
+        self._request_deadline = now + limits.request_s
 
     def enter(self) -> None:
         """Queues the job. It starts at once if a thread is free."""
@@ -77,7 +81,8 @@ class HttpJob:
 
     def _rejection(self, reason: str) -> RawResponse:
         """Returns 429 if the caller's own requests cause the wait, or 503 if other callers do."""
-        seconds, is_busy = self.queue.retry_after(self.caller.name), self.queue.is_served(self.caller.name)
+        seconds = self.queue.retry_after(self.caller.name)
+        is_busy = self.queue.is_served(self.caller.name)
         code = "too_many_requests" if is_busy else "unavailable"
         message = f"The caller {reason}. Nothing happened. Try again in {seconds} s."
         return problem(ErrorInfo(code, message, retryable=True), seconds)

@@ -33,7 +33,8 @@ from txstore.server.config.http import SHARED_FEED
 from txstore.server.web.connections import HttpConnection
 from txstore.server.web.responses import RawResponse, problem
 
-MAX_BUFFERED_EVENTS, MAX_BUFFERED_BYTES = 1_000, 4 << 20
+MAX_BUFFERED_EVENTS = 1_000
+MAX_BUFFERED_BYTES = 4 << 20
 SLEEP_FACTOR = 9  # after a page, the thread rests this many times as long as it has worked
 SLEEP_PER_STREAM_S = 0.0003  # and this long for each stream, which is several times what sending an event takes
 
@@ -80,7 +81,8 @@ class FeedTail:
         self.resolved = last.resolved
         self.streams = 0
         self.is_closed = False
-        self._bytes, self._advanced = 0, asyncio.Event()
+        self._bytes = 0
+        self._advanced = asyncio.Event()
         arguments = (asyncio.get_running_loop(), table, user, last.position)
         threading.Thread(target=self._follow, args=arguments, name="follows a table", daemon=True).start()
 
@@ -97,7 +99,8 @@ class FeedTail:
         self._advanced.clear()
 
     def _add(self, position: str, event: ServerSentEvent) -> None:
-        self.events[position], self.resolved = event, event.resolved
+        self.events[position] = event
+        self.resolved = event.resolved
         self._bytes += len(event.data)
         while len(self.events) > 1 and (len(self.events) > MAX_BUFFERED_EVENTS or self._bytes > MAX_BUFFERED_BYTES):
             self._bytes -= len(self.events.pop(next(iter(self.events))).data)
@@ -128,9 +131,12 @@ class FeedTail:
 
 PATH = "/api/v1/changes/"
 HEADERS = [(b"content-type", b"text/event-stream"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
-CHECK_EVERY_S, RETRY_S, STALL_S = 30.0, 1.0, 0.5
+CHECK_EVERY_S = 30.0
+RETRY_S = 1.0
+STALL_S = 0.5
 MAX_TAIL_LAG = timedelta(seconds=15)  # a stream does not wait for a tail that is further behind
-MAX_TABLES_PER_USER, MAX_REQUESTS_PER_USER = 16, 4
+MAX_TABLES_PER_USER = 16
+MAX_REQUESTS_PER_USER = 4
 CHUNK_BYTES = 64 << 10
 
 Handler = Callable[[Any], Awaitable[RawResponse | None]]
@@ -185,7 +191,8 @@ class EventStreams:
         """Says why the stream cannot begin. If it can, call `serve` at once."""
         if "until" in _query(scope):
             return problem(BadRequest('A stream has no end, so it does not take "until".').info)
-        table, tables = _feed_of(scope, user, first), self._users.get(user, _UserStreams()).tables
+        table = _feed_of(scope, user, first)
+        tables = self._users.get(user, _UserStreams()).tables
         limit = self._limits.connections // 4
         if tables.total() >= limit or sum(each.tables.total() for each in self._users.values()) >= 2 * limit:
             return problem(TooManyRequests(f"A user may have {limit} streams, and all users {2 * limit}.").info, 1)
@@ -197,7 +204,8 @@ class EventStreams:
         self, scope: Any, user: int, first: RawResponse, handler: Handler, send: Callable[..., Any]
     ) -> None:
         """Sends the first page and all later ones, until the caller disconnects or an error ends the stream."""
-        table, usage = _feed_of(scope, user, first), self._users.setdefault(user, _UserStreams())
+        table = _feed_of(scope, user, first)
+        usage = self._users.setdefault(user, _UserStreams())
         stream = _Stream(scope, self._limits, usage.requests, handler, send, ServerSentEvent.of(first.body))
         del first  # it may have megabytes
         usage.tables[table] += 1
@@ -244,9 +252,15 @@ class _Stream:
         send: Callable[..., Any],
         first: ServerSentEvent,
     ) -> None:
-        self._scope, self._limits, self._requests, self._handler, self._send = scope, limits, requests, handler, send
+        self._scope = scope
+        self._limits = limits
+        self._requests = requests
+        self._handler = handler
+        self._send = send
         self._connection: HttpConnection = scope["state"]["connection"]
-        self._last, self._checked_at, self._sending_since = first, time.monotonic(), 0.0
+        self._last = first
+        self._checked_at = time.monotonic()
+        self._sending_since = 0.0
 
     async def run(self, tail_for: Callable[[ServerSentEvent], FeedTail | None]) -> None:
         self._connection.is_streaming = True

@@ -76,7 +76,8 @@ class Channel(filesystem.Channel):
 
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str, queue: str) -> None:
         with _locked(self.control_folder):
-            table, binding = self._table(exchange) or [], (routing_key or "", pattern or "", queue or "")
+            table = self._table(exchange) or []
+            binding = (routing_key or "", pattern or "", queue or "")
             if binding not in table:
                 write_atomically(self._exchange_file(exchange), dumps([binding, *table]))
 

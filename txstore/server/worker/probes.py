@@ -65,7 +65,8 @@ def _create_user(secret: str, password: str) -> None:
 
 
 def _probe(server: str, secret: str) -> ProbeResult:
-    start, failure = time.monotonic(), ""
+    start = time.monotonic()
+    failure = ""
     try:
         (_probe_rest if server.startswith("http") else _probe_sql)(server, secret)
     except (OSError, psycopg.Error) as error:

@@ -27,7 +27,8 @@ from txstore.server.launcher.database import wait_until_migrated
 CLOCK_JUMP_S = 1.0  # a larger drift between the wall clock and the monotonic clock counts as a jump
 POLL_S = 1.0  # the least time between two questions whether the schedule has changed
 MAX_ALIGNED = timedelta(minutes=1)
-STANDBY_S, RETRY_S = 0.1, 60.0
+STANDBY_S = 0.1
+RETRY_S = 60.0
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +100,8 @@ class Scheduler(DatabaseScheduler):
         return not self._has_clock_jumped() and bool(super().schedules_equal(*args, **kwargs))
 
     def _has_clock_jumped(self) -> bool:
-        before, self._offset_s = self._offset_s, time.time() - time.monotonic()
+        before = self._offset_s
+        self._offset_s = time.time() - time.monotonic()
         if before is None or abs(self._offset_s - before) < CLOCK_JUMP_S:
             return False
         logger.warning("the clock was set by %+.0f s: beat recomputes when tasks are due", self._offset_s - before)
@@ -132,5 +134,7 @@ class ElectedScheduler(Scheduler):
         file.truncate(0)
         file.write(f"{os.getpid()}\n")
         file.flush()
-        self._lock_file, self._initial_read = file, True  # it reads when its predecessor last ran each task
+        # it reads when its predecessor last ran each task
+        self._lock_file = file
+        self._initial_read = True
         return True

@@ -140,7 +140,8 @@ class CoordinatorState:
 
     def _bind(self, decision: DecideTxn, binding: KeyBinding) -> DecideTxn:
         """Binds the key and returns the commit, or returns an abort if the key is taken."""
-        txn, ts = decision.txn, decision.commit_ts
+        txn = decision.txn
+        ts = decision.commit_ts
         if self.key(binding.key) is not None:
             return DecideTxn(txn, commit=False, commit_ts=0, participants=[], reason=KEY_TAKEN)
         self._keys[binding.key] = KeyRecord(

@@ -370,7 +370,8 @@ class Coordinator:
         """Begins one quorum round for all waiting requests, unless MAX_ORACLE_ROUNDS are running."""
         if not leadership.unconfirmed or leadership.rounds >= MAX_ORACLE_ROUNDS:
             return
-        requests, leadership.unconfirmed = leadership.unconfirmed, []
+        requests = leadership.unconfirmed
+        leadership.unconfirmed = []
         leadership.rounds += 1
 
         def callback(confirmed: bool) -> None:

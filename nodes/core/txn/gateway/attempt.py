@@ -51,7 +51,8 @@ from txstore.protocol import ids
 
 EXECUTING, DECIDING, DONE = range(3)
 CATALOG = "s0"
-CLIENT_DISCONNECTED, OUTCOME_EXPIRED = "its client had gone", "its commit group has forgotten what became of it"
+CLIENT_DISCONNECTED = "its client had gone"
+OUTCOME_EXPIRED = "its commit group has forgotten what became of it"
 RESEND_TICKS = 20
 SHARD_TIME_SHARE = 0.85  # a shard gets this share of the time left, so that its refusal reaches the gateway in time
 
@@ -245,7 +246,8 @@ class Attempt:
         if message.cause != NOT_LEADER:
             self._abort(message)
             return
-        sent_to, part.sent_to = part.sent_to, 0
+        sent_to = part.sent_to
+        part.sent_to = 0
         if message.leader not in (0, sent_to) and message.leader == self._sender.leader_of(message.shard):
             self._send_execute(message.shard)  # a leader that does not serve yet is asked again at the next tick
 

@@ -105,8 +105,12 @@ class TxnSession:
         """Runs a step. Calls `callback(rows by shard, None)` if all shards succeed, or `callback({}, reply)` with a
         failed answer. The step's changes are discarded unless the caller then calls `keep`. See also Execute."""
         assert self.state == OPEN, "the session must be open, with no step running"
-        self.state, self._deadline, self._step_shards, self._callback = RUNNING, deadline, list(parts), callback
-        self._restart, self._prepares = restart, prepares
+        self.state = RUNNING
+        self._deadline = deadline
+        self._step_shards = list(parts)
+        self._callback = callback
+        self._restart = restart
+        self._prepares = prepares
         self._needs_two_phases |= prepares
         self._is_giving_way = False
         for shard, fragments in parts.items():
@@ -114,7 +118,8 @@ class TxnSession:
             self.may_have_written = self.may_have_written or any(fragment.writes for fragment in fragments)
             progress = self.shards.setdefault(shard, ShardSteps())
             progress.step += 1
-            progress.fragments, progress.response = fragments, None
+            progress.fragments = fragments
+            progress.response = None
             self._send(shard, progress)
 
     def keep(self) -> None:
@@ -140,7 +145,9 @@ class TxnSession:
             return
         if progress.incarnation not in (0, message.incarnation):
             return
-        progress.incarnation, progress.holder, progress.response = message.incarnation, sender, message
+        progress.incarnation = message.incarnation
+        progress.holder = sender
+        progress.response = message
         self._needs_two_phases |= message.may_spill
         self._sender.trace_event(trace_events.STEP_DONE, self.txn, message.shard, message.step)
         self._on_answered()
@@ -152,7 +159,8 @@ class TxnSession:
 
     def _end_step(self, responses: list[StepResponse]) -> None:
         self.state = OPEN
-        callback, self._callback = self._callback, None
+        callback = self._callback
+        self._callback = None
         assert callback is not None, "a running step must have a callback"
         for retired in [response.shard for response in responses if not response.incarnation]:
             del self.shards[retired], self.statement_shards[retired]
@@ -237,7 +245,8 @@ class TxnSession:
 
     def _send(self, shard: str, progress: ShardSteps) -> None:
         remaining_ms = int((self._deadline - self._sender.now) * TICK_MS * SHARD_TIME_SHARE)
-        gateway, last = self._sender.node, (progress.step, progress.base_step, progress.incarnation)
+        gateway = self._sender.node
+        last = (progress.step, progress.base_step, progress.incarnation)
         saved = tuple(sorted({each.get(shard, 0) for each in self.savepoints.values()} - {0}))
         message = Execute(
             self.txn,

@@ -89,20 +89,24 @@ class ActiveTxn:
 
     def begin(self, message: Execute, now: int) -> None:
         """Starts a one-shot transaction, or the next step of an interactive one."""
-        self.finish, self.prepares = message.finish, message.prepares
+        self.finish = message.finish
+        self.prepares = message.prepares
         self.probes = message.probes
         self.lacks_new_ids = False  # its schema change waits for its other locks first
         self.fragments = message.fragments
         self.locks_rows = any(fragment.rows is not None for fragment in message.fragments)
         self.last_contact = self.pinged_at = now  # the ticks when the gateway was last heard, and last asked
         self.deferred_wounders: list[bytes] = []  # older transactions that could not wound it while it was CONFIRMING
-        self.waits_since, self.waited_ticks = -1, 0  # the start of this lock wait (-1: none); the ticks of earlier ones
+        # the start of this lock wait (-1: none); the ticks of earlier ones
+        self.waits_since = -1
+        self.waited_ticks = 0
         self.deadline = now + max(1, message.timeout_ms // TICK_MS)
         self.lock_timeout_ms = message.lock_timeout_ms
         if not message.restart:
             self.awaited = []
         if message.step:
-            self.step, self.last_response = message.step, None
+            self.step = message.step
+            self.last_response = None
             self.writes.begin_step(message.base_step, message.savepoints)
 
     def start_waiting(self, now: int) -> None:

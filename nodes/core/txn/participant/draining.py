@@ -47,7 +47,10 @@ class Drain:
     ) -> None:
         self.state = OPEN
         self.held: list[Any] = []
-        self._participant, self._sequences, self._host, self._deliver = participant, sequences, host, deliver
+        self._participant = participant
+        self._sequences = sequences
+        self._host = host
+        self._deliver = deliver
         self._callback: Callable[[], None] | None = None
         self._earlier: list[bytes] = []  # the transactions at the last look
         self._due_at = self._aborts_from = 0
@@ -75,7 +78,8 @@ class Drain:
         self.state = CLOSED
 
     def reopen(self) -> None:
-        self._callback, self._is_handover = None, False
+        self._callback = None
+        self._is_handover = False
         self._end_pause()
 
     def holds(self, message: Any) -> bool:
@@ -107,7 +111,8 @@ class Drain:
         if self.state != DRAINING or self._callback is None or self._txns():
             return
         if self._is_handover:
-            transfer, self._callback = self._callback, None
+            transfer = self._callback
+            self._callback = None
             transfer()
         elif not self._sequences.waiting():
             self.state = DRAINED
@@ -122,7 +127,8 @@ class Drain:
 
     def _try_pause(self) -> None:
         """A pause would be in vain while there is a long transaction."""
-        earlier, self._earlier = self._earlier, self._txns()
+        earlier = self._earlier
+        self._earlier = self._txns()
         self._due_at = self._host.now + PAUSE_TICKS
         if set(earlier).isdisjoint(self._earlier) or self._may_abort():
             self.state = DRAINING
@@ -131,7 +137,8 @@ class Drain:
     def _end_pause(self) -> None:
         self.state, self._due_at = OPEN, self._host.now + RETRY_TICKS
         self._sequences.is_suspended = False
-        held, self.held = self.held, []
+        held = self.held
+        self.held = []
         for message in held:
             self._deliver(message.gateway, message)
 

@@ -832,7 +832,8 @@ class StepRunner:
     # -- the end of a step
 
     def done(self, active: ActiveTxn) -> None:
-        spills, ddl = self._participant.state.spills_of(active.txn), lock_planning.ddl_to_spill(active.fragments)
+        spills = self._participant.state.spills_of(active.txn)
+        ddl = lock_planning.ddl_to_spill(active.fragments)
         active.writes.end_step(active.step, spills, ddl)
         response = StepResponse(active.txn, self._host.group, active.step, active.incarnation, active.rows)
         response.is_prepared = active.prepares
@@ -963,7 +964,8 @@ class EndTxnBatcher:
 
     def propose(self, *entries: bytes) -> None:
         """Proposes all delayed entries now, followed by `entries`."""
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for data in (*map(encode, waiting), *entries):
             self._host.propose(data)
 

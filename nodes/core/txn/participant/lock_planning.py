@@ -71,7 +71,8 @@ def names_stored_rows(state: ShardState, active: ActiveTxn) -> bool:
 
 def _lookup(table: TableDef, lock: Lock) -> Fragment | None:
     """Returns the read of the row or the unique index entry that the lock names, or None if it names a range."""
-    columns, index = [table.columns[at] for at in table.primary_key], table.detail
+    columns = [table.columns[at] for at in table.primary_key]
+    index = table.detail
     values = keys.decode([each.type for each in columns], lock.key)
     if len(values) < (len(index.keys) if isinstance(index, IndexDef) and index.is_unique else len(columns)):
         return None
@@ -189,7 +190,8 @@ def _escalated(
     if count + sum(resource not in held for resource in required) <= MAX_LOCKS:
         return required
     required = {resource: COARSE[mode] for resource, mode in required.items()}
-    found, topmost = dict[Resource, int](), b""
+    found = dict[Resource, int]()
+    topmost = b""
     for resource in sorted(required):
         topmost = topmost if topmost and resource[1].startswith(topmost) else resource[1]
         found[table, topmost] = JOIN[found.get((table, topmost), IS)][required[resource]]
@@ -202,5 +204,6 @@ def prepare_entry(active: ActiveTxn, locks: list[tuple[int, bytes, int]]) -> Pre
     """Returns the entry from which any leader of the shard can commit the transaction."""
     rows = [] if active.prepares else active.rows  # a step's answer has the rows
     entry = PrepareTxn(active.txn, active.priority, active.gateway, active.images, locks, rows, active.min_commit_ts)
-    entry.ddl, entry.is_tentative = active.ddl, active.prepares
+    entry.ddl = active.ddl
+    entry.is_tentative = active.prepares
     return entry

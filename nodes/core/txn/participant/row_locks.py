@@ -35,7 +35,8 @@ from nodes.sql.schema import NOWAIT, SKIP_LOCKED, WAIT, Fragment, RowLocks, Shar
 from txstore.errors import ConflictInfo, ErrorInfo, ExpectationFailed, LockNotAvailable
 from txstore.protocol import ids
 
-NOT_AVAILABLE, HELP = "not_available", "try again when the other transaction has ended, or without NOWAIT"
+NOT_AVAILABLE = "not_available"
+HELP = "try again when the other transaction has ended, or without NOWAIT"
 PREPARED_WAIT_TICKS = 10  # half a second
 MAX_ROW_LOCKS = 50_000  # far above MAX_LOCKS, because the other workers of a queue skip all rows of a locked table
 SPARE_ROWS = 64  # extra rows read beyond a LIMIT to replace skipped ones; each retry reads four times as many
@@ -245,7 +246,8 @@ class RowLocker:
 
     def timed_out(self, active: ActiveTxn, blocker: tuple[bytes, Resource]) -> ErrorInfo:
         """Returns the error of a statement that has waited behind `blocker` for its whole lock timeout."""
-        winner, table = ids.to_text(blocker[0]), self._state.engine.table(blocker[1][0])
+        winner = ids.to_text(blocker[0])
+        table = self._state.engine.table(blocker[1][0])
         name = "" if table is None else table.local_name
         hint = "The statement has changed nothing. Try again when that transaction has ended."
         detail = {"more": f'It waited for the transaction {winner} in relation "{name}".', "hint": hint}
@@ -284,7 +286,8 @@ def _with_spare_rows(fragment: Fragment, may_scan: bool | None, spare: int) -> F
         return fragment
     if not may_scan:
         return msgspec.structs.replace(fragment, sql="")
-    params, limit = fragment.params, fragment.rows.limit
+    params = fragment.params
+    limit = fragment.rows.limit
     if limit >= 0:
         params = [*params[:-2], limit + spare, 0]
     return msgspec.structs.replace(fragment, params=params, expect_rows=-1)

@@ -102,7 +102,8 @@ class SequenceServer:
         return self._participant.locks.is_free(txn, priorities.provisional_priority(txn), required)
 
     def _draw(self, reservation: SequenceReservation, request: SequenceRequest) -> None:
-        state, count = reservation.state, request.count
+        state = reservation.state
+        count = request.count
         spare = RESERVED_VALUES if reservation.is_in_use and count else 0
         reservation.used_at = self._host.now
         if state is None or count > reservation.left or reservation.is_closing:
@@ -143,7 +144,8 @@ class SequenceServer:
 
     def _close(self, reservation: SequenceReservation) -> None:
         """Ends the reservation, or else leaves a transaction running, whose end calls this again."""
-        sequence, state = reservation.sequence, reservation.state
+        sequence = reservation.sequence
+        state = reservation.state
         reservation.is_closing = True
         if reservation.txn:
             return
@@ -155,14 +157,16 @@ class SequenceServer:
     def _write(self, reservation: SequenceReservation, update: SequenceUpdate, added: int) -> None:
         txn = reservation.txn = self._new_txn_id()
         reservation.added = added
-        priority, fragments = priorities.provisional_priority(txn), sequences.fragments_of(reservation.sequence, update)
+        priority = priorities.provisional_priority(txn)
+        fragments = sequences.fragments_of(reservation.sequence, update)
         self._participant.on_execute(Execute(txn, priority, self._host.node, COMMIT, fragments, TIMEOUT_MS))
 
     def _new_txn_id(self) -> bytes:
         return self._host.new_txn_id(self._participant.max_seen_ts)
 
     def _on_written(self, reservation: SequenceReservation) -> None:
-        sequence, outcome = reservation.sequence, self._participant.state.outcome(reservation.txn)
+        sequence = reservation.sequence
+        outcome = self._participant.state.outcome(reservation.txn)
         reservation.txn = b""
         if outcome is None or not outcome.commit:  # the gateways' own transactions will report the reason
             del self.reservations[sequence.id]
@@ -195,11 +199,13 @@ class SequenceServer:
         for reservation in [each for each in self.reservations.values() if each.txn]:
             if reservation.txn not in self._participant.active:
                 self._on_written(reservation)
-        delayed, self._delayed = self._delayed, []
+        delayed = self._delayed
+        self._delayed = []
         for message in delayed:
             if not self.delays(message):
                 self._participant.on_execute(message)
-        requests, self._requests = self._requests, []
+        requests = self._requests
+        self._requests = []
         for request in requests:
             self.on_request(request)
 

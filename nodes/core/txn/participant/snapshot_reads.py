@@ -170,7 +170,8 @@ class LeaderReads:
         round. Both values are taken now. A decided transaction holds the timestamp back until its EndTxn is applied."""
         self.participant.end_batcher.propose()
         self.participant.max_seen_ts = max(self.participant.max_seen_ts, ts)
-        closed, slot = min([ts, *self.min_commit_timestamps()]), self.participant.state.applied
+        closed = min([ts, *self.min_commit_timestamps()])
+        slot = self.participant.state.applied
         self.host.read_index(lambda confirmed: callback(closed, slot) if confirmed else None)
 
     def min_commit_timestamps(self) -> list[int]:
@@ -225,7 +226,8 @@ class LeaderReads:
             self.waiting.pop(key).refuse(TIMED_OUT)
 
     def step_down(self) -> None:
-        waiting, self.waiting = self.waiting, {}
+        waiting = self.waiting
+        self.waiting = {}
         for read in waiting.values():
             read.refuse(NOT_LEADER)
 

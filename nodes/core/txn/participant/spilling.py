@@ -45,7 +45,9 @@ class _SpillJob:
     __slots__ = ("target_count", "base_count", "batches", "callback")
 
     def __init__(self, base_count: int, batches: Sequence[Batch], callback: Callable[[], None] | None) -> None:
-        self.base_count, self.batches, self.callback = base_count, deque(batches), callback
+        self.base_count = base_count
+        self.batches = deque(batches)
+        self.callback = callback
         self.target_count = 0
 
 
@@ -151,7 +153,9 @@ class Spiller:
         """Starts to undo the spills of a transaction that has ended. Returns the locks that it keeps until then."""
         job = self._jobs.get(txn)
         if job is not None:
-            job.base_count, job.batches, job.callback = 0, deque(), None
+            job.base_count = 0
+            job.batches = deque()
+            job.callback = None
         elif txn in self._state.spilled:
             self._start(txn, _SpillJob(0, [], None))
         else:

@@ -65,7 +65,9 @@ class ShardState:
         self.engine = engine
         self.prepared: dict[bytes, PrepareTxn] = {txn: decode_prepared(record) for txn, record in engine.prepared()}
         self.spilled = engine.spilled()
-        self.applied, self.epoch, self.watermarks = engine.applied, engine.epoch, engine.watermarks
+        self.applied = engine.applied
+        self.epoch = engine.epoch
+        self.watermarks = engine.watermarks
         self.watches = Watches(self.watermarks.largest_ts)
         self.split: Split | None = None if engine.configuration is None else engine.configuration.members.split
         if self.split is not None:
@@ -133,7 +135,8 @@ class ShardState:
         if self.on_flush is not None:
             self.on_flush(Flush(slots, self._write_buffer, self.watermarks, self._bytes))
         self._needs_gc |= self._write_buffer.advances_watermarks
-        self._write_buffer, self._bytes = WriteBuffer(), 0
+        self._write_buffer = WriteBuffer()
+        self._bytes = 0
 
     def _try_to_flush(self) -> None:
         with suppress(StoreBlocked):

@@ -78,7 +78,8 @@ class ShardLeadership:
 
     @property
     def is_idle(self) -> bool:
-        participant, sequences = self.participant, self.sequences
+        participant = self.participant
+        sequences = self.sequences
         if self.drain.is_requested:
             return False
         if participant.active or participant.locks.reservations or participant.spiller.txns:
@@ -137,7 +138,8 @@ class Shard:
             self.leadership.participant.end_batcher.propose()
 
     def step_down(self) -> None:
-        leadership, self.leadership = self.leadership, None
+        leadership = self.leadership
+        self.leadership = None
         assert leadership is not None, "only a leader stops leading"
         leadership.participant.step_down()
         leadership.snapshots.step_down()
@@ -149,7 +151,8 @@ class Shard:
     @property
     def is_expired(self) -> bool:
         """Returns whether the shard has split, and its outcomes and snapshots need not be kept any longer."""
-        retention, split = self.gc.retention, self.state.split
+        retention = self.gc.retention
+        split = self.state.split
         outcome_horizon = retention.id_horizon(self.host.constants.outcomes_kept_ms)
         return split is not None and min(outcome_horizon, retention.history_horizon()) >= split.ts
 
@@ -211,7 +214,8 @@ class Shard:
 
     def _refuse(self, sender: int, message: Any) -> None:
         """Answers that this replica does not lead, and names the presumed leader."""
-        group, leader = self.host.group, self.host.leader
+        group = self.host.group
+        leader = self.host.leader
         if isinstance(message, Execute):
             self.host.send(message.gateway, GATEWAY, Refused(message.txn, group, NOT_LEADER, leader))
         elif isinstance(message, SnapshotRead):
@@ -248,7 +252,8 @@ class Shard:
     def _on_priority(self, leadership: ShardLeadership, message: UpdatePriority | Execute) -> None:
         """Adopts the priority that the gateway assigned (priorities.py). A resent Execute has it too, in case
         UpdatePriority was lost."""
-        participant, priority = leadership.participant, message.priority + message.txn
+        participant = leadership.participant
+        priority = message.priority + message.txn
         active = participant.active.get(message.txn)
         if active is not None and priority < active.priority:
             participant.raise_priority(active, priority)

@@ -49,4 +49,5 @@ class Watches:
             if not self._waiting[table]:
                 del self._waiting[table]
         if len(self._changed_at) > MAX_TABLES:
-            self._low_water_ts, self._changed_at = max(self._low_water_ts, *self._changed_at.values()), {}
+            self._low_water_ts = max(self._low_water_ts, *self._changed_at.values())
+            self._changed_at = {}

@@ -18,9 +18,11 @@ from typing import Any
 from nodes.environment import Environment
 from nodes.gateway.base.tasks import Future, Task
 
-SLICE_MS, ROUND_MS = 3, 10
+SLICE_MS = 3
+ROUND_MS = 10
 # A user whose task could not be interrupted for this long rests for as long again, up to the maximum.
-LONG_STEP_MS, MAX_REST_MS = 50, 250
+LONG_STEP_MS = 50
+MAX_REST_MS = 250
 
 log = logging.getLogger("txstore.sessions")
 

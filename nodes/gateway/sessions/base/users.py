@@ -117,7 +117,8 @@ class _Holding:
     """Each statement has three such blocks, and `contextmanager` is slower."""
 
     def __init__(self, user: UserState, size: int) -> None:
-        self._user, self._size = user, size
+        self._user = user
+        self._size = size
 
     def __enter__(self) -> None:
         self._user.memory_bytes += self._size

@@ -69,7 +69,10 @@ class CopyColumn(NamedTuple):
 
 async def copy(session: SqlSession, tokens: TokenStream, is_autocommit: bool) -> int:
     """Returns the number of rows."""
-    start, query, table, names = tokens.at, None, "", list[str]()
+    start = tokens.at
+    query = None
+    table = ""
+    names = list[str]()
     if tokens.take("("):
         tokens.skip_parentheses()
         query = await session.query_within(tokens, start + 1, tokens.at - 1)
@@ -110,7 +113,8 @@ async def _parse(session: SqlSession, sql: str) -> SqlCommand:
 
 def _options(tokens: TokenStream, options: CopyOptions) -> CopyOptions:
     """Reads the options in parentheses, or in the old form without them."""
-    escape, seen = None, set[str]()
+    escape = None
+    seen = set[str]()
     tokens.take("with")
     has_parens = tokens.take("(")
     while tokens.peek() not in ("", ")"):
@@ -176,7 +180,8 @@ async def _copy_out(session: SqlSession, query: SqlCommand, options: CopyOptions
     if query.kind == WRITE and not query.returns_rows:  # it must not even advance a sequence
         raise NotSupported(_NO_RETURNING)
     rows = await session.runner.run(query, [], is_autocommit and query.kind == READ)
-    channel, count = session.channel, 0
+    channel = session.channel
+    count = 0
     if rows.columns is None:
         raise NotSupported(_NO_RETURNING)
     layout = await _layout(session, options, [types.oid_of(each) for each in rows.columns])
@@ -209,7 +214,8 @@ async def _copy_in(session: SqlSession, table: str, targets: list[CopyColumn], o
     layout = await _layout(session, options, oids)
     start = CopyProgress(layout.format().expects_header)
     await session.retries.begin_copy(messages.copy_response(b"G", options.format == "binary", len(targets)))
-    batches, count = _batches(session, layout, start, table, targets), 0
+    batches = _batches(session, layout, start, table, targets)
+    count = 0
     if targets and targets[0].trigger:
         return await _insert_at_once(session, batches, head, table, targets)
     async for batch, where in batches:
@@ -233,7 +239,9 @@ async def _insert_at_once(
     """A statement trigger must fire exactly once, and an AFTER trigger must see all rows. So one INSERT gets them all.
     Batches that do not fit into memory wait in a temporary table, as one row each."""
     where = f"COPY {table}"
-    waiting, total, staged = list[str](), 0, 0
+    waiting = list[str]()
+    total = 0
+    staged = 0
     received = 0
     with ExitStack() as reservations:
         fault = None
@@ -250,9 +258,11 @@ async def _insert_at_once(
             if not error.info.sqlstate.startswith("22") or not total:
                 raise
             fault = error  # the rows before it may have an earlier one
-        query, params = _converted(targets), [f"[{','.join([each[1:-1] for each in waiting])}]"]
+        query = _converted(targets)
+        params = [f"[{','.join([each[1:-1] for each in waiting])}]"]
         if staged:
-            query, params = _converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, "), []
+            query = _converted(targets, "batch", f"(SELECT batch FROM {_STAGED} ORDER BY number) AS s, ")
+            params = []
         with session.settings.without_default_timeout() if total > BATCH_BYTES else nullcontext():
             count = await _insert(session, await _parse(session, f"{head} {query}"), params, where)
     if fault is not None:

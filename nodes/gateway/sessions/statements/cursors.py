@@ -34,7 +34,9 @@ _OTHER_ROWS = re.compile(r'\b(select|table|limit|offset|fetch)\b|(\b(?!(where|an
 (_MAY_READ_ROWS,) = split(
     "SELECT bool_and(relkind = 'r' AND has_table_privilege(oid, 'SELECT')) FROM pg_class WHERE oid = to_regclass($1)"
 )
-STEPS, RELATIVE, ABSOLUTE = "steps", "relative", "absolute"
+STEPS = "steps"
+RELATIVE = "relative"
+ABSOLUTE = "absolute"
 
 
 class CursorDeclaration(NamedTuple):
@@ -59,12 +61,14 @@ _DIRECTIONS = {
 
 
 async def parse_declare(session: SqlSession, tokens: TokenStream) -> CursorDeclaration:
-    name, can_scroll = tokens.name(), None
+    name = tokens.name()
+    can_scroll = None
     while not tokens.take("cursor"):
         if tokens.peek() == "binary":
             raise NotSupported("a BINARY cursor: ask for the binary format with each FETCH")
         if not tokens.take("insensitive", "asensitive"):
-            previous, can_scroll = can_scroll, tokens.expect("scroll", "no scroll") == "scroll"
+            previous = can_scroll
+            can_scroll = tokens.expect("scroll", "no scroll") == "scroll"
             if previous not in (None, can_scroll):
                 raise sql_error("42P11", "cannot specify both SCROLL and NO SCROLL")
     is_holdable = tokens.take("with hold", "without hold") == "with hold"
@@ -140,7 +144,9 @@ async def fetch(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSe
 async def check_not_stale(session: SqlSession, cursor: Portal) -> None:
     """PostgreSQL locks a row when it is fetched, and skips it if the transaction has changed it by then. Here the query
     has already run, so it runs again after a write, to find the changed rows. Without digests it can only refuse."""
-    transactions, query, rows = session.transactions, cursor.statement.query, cursor.result
+    transactions = session.transactions
+    query = cursor.statement.query
+    rows = cursor.result
     if (
         not (query.locks_rows and cursor.is_uncommitted)
         or rows.is_exhausted
@@ -218,7 +224,9 @@ def _number(tokens: TokenStream) -> int:
 
 def _scroll(rows: ResultSet, direction: FetchDirection) -> range:
     """Moves a SCROLL cursor, and returns the indexes of the rows that it fetches."""
-    (kind, count), start, end = direction, rows.position, rows.total + 1
+    (kind, count) = direction
+    start = rows.position
+    end = rows.total + 1
     target = start + count if kind != ABSOLUTE else count if count >= 0 else end + count
     rows.seek(target := max(0, min(target, end)))
     if kind != STEPS:

@@ -70,7 +70,8 @@ async def _describe_utility(
 
 async def _begin(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     tokens.take("work", "transaction")
-    modes, block = _modes(tokens), session.transactions.current_block()
+    modes = _modes(tokens)
+    block = session.transactions.current_block()
     if block.is_explicit:
         session.warn("WARNING", "25001", "there is already a transaction in progress")
     block.is_explicit = True
@@ -89,7 +90,8 @@ async def _end(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet
         tokens.end()
         await session.roll_back_to(name)
         return ResultSet("ROLLBACK")
-    chains, block = tokens.take("and chain", "and no chain") == "and chain", session.transactions.current_block()
+    chains = tokens.take("and chain", "and no chain") == "and chain"
+    block = session.transactions.current_block()
     tokens.end()
     if chains and not block.is_explicit:
         raise sql_error("25P01", f"{tokens.command.tag} AND CHAIN can only be used in transaction blocks")
@@ -226,7 +228,8 @@ async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> Result
         pass
     has_more = bool(tokens.peek())
     while has_more:
-        table, start = tokens.table(), tokens.at
+        table = tokens.table()
+        start = tokens.at
         if tokens.take("("):
             tokens.skip_parentheses()
         columns = tokens.text_since(start) if tokens.at > start else ""
@@ -241,7 +244,8 @@ async def _vacuum(session: SqlSession, tokens: TokenStream, _: Portal) -> Result
 
 
 async def _notification(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
-    command, payload = tokens.command.tag, ""
+    command = tokens.command.tag
+    payload = ""
     channel = (
         "" if command == UNLISTEN and tokens.take("*") else tokens.name().encode()[:NAME_BYTES].decode(errors="ignore")
     )
@@ -280,7 +284,8 @@ def not_alone(tag: str) -> NotSupported:
 async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> ResultSet:
     if tokens.take("transaction"):
         raise _no_prepared_transactions()
-    name, casts = tokens.name(), list[str]()
+    name = tokens.name()
+    casts = list[str]()
     while tokens.take(",") if casts else tokens.take("("):
         start = tokens.at
         while tokens.peek() not in (",", ")"):
@@ -299,7 +304,8 @@ async def _prepare(session: SqlSession, tokens: TokenStream, _: Portal) -> Resul
 
 
 async def _execute(session: SqlSession, tokens: TokenStream, portal: Portal) -> ResultSet:
-    statement, params = _executable(session, name := tokens.name()), list[str | None]()
+    statement = _executable(session, name := tokens.name())
+    params = list[str | None]()
     while (tokens.take(",") if params else tokens.take("(")) and CONSTANT.match(tokens.peek()):
         params.append(tokens.value())
     if (params and not tokens.take(")")) or tokens.peek():

@@ -25,7 +25,8 @@ from txstore.protocol.requests import ABORTED, COMMITTED, OpenTxnInfo, Reply, Re
 
 TIMEOUT_MS = 10_000  # of a request that no statement's timeout governs
 FENCE_MS = 1_000  # after its own time, a request has this long to learn its outcome
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.25
+FIRST_PAUSE_S = 0.005
+MAX_PAUSE_S = 0.25
 
 OnAttempt = Callable[[str], None]
 

@@ -44,16 +44,19 @@ class ResultSet:
         self, tag: str, result: Result | None = None, is_counted: bool = False, next_page: NextPage | None = None
     ) -> None:
         self.columns: list[Column] | None = None if result is None else result.columns
-        self.tag, self.is_counted = tag, is_counted
+        self.tag = tag
+        self.is_counted = is_counted
         self.can_scroll: bool | None = False  # None if DECLARE has said neither SCROLL nor NO SCROLL
         self.has_digests = False  # each row ends with a digest of its table's row, which the client does not get
         self._unchanged: set[int] | None = None  # the hashes of the digests whose rows it still delivers
-        self._fetched, self._is_after_last = 0, False
+        self._fetched = 0
+        self._is_after_last = False
         self.on_page: Callable[[], None] = _do_nothing
         self.is_cancellable = False  # the rows of a write are not, because it may have committed
         self.keep_alive: Callable[[], Awaitable[object]] | None = None
         self._set_rows([] if result is None else result.rows)
-        self._cursor, self._next_page = b"" if result is None else result.next, next_page
+        self._cursor = b"" if result is None else result.next
+        self._next_page = next_page
         self._later_pages: list[LaterPage] = []
         self._later_indexes = _NO_INDEXES  # of the one of them that is in memory
         self._later_rows: list[Row] = []
@@ -180,7 +183,8 @@ class ResultSet:
             if len(rows) != len(page.indexes):
                 raise BadRequest("the rows of this cursor cannot be read again: declare it again", sqlstate="24000")
             self.size += size_of(rows) - size_of(self._later_rows)
-            self._later_indexes, self._later_rows = page.indexes, rows
+            self._later_indexes = page.indexes
+            self._later_rows = rows
             self.on_page()
         return self._later_indexes, self._later_rows
 

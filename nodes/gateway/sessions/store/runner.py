@@ -273,9 +273,11 @@ class SessionRunner:
 
     def _statement(self, command: SqlCommand, params: Params) -> Statement:
         """A block may consist of several requests, so it keeps the time of its transaction itself."""
-        settings, block = self._settings, self._transactions.block
+        settings = self._settings
+        block = self._transactions.block
         statement = Statement(command.sql, [*params, *command.literals], as_text=True, times=settings.times)
-        statement.context, statement.may_spool = settings.context, True
+        statement.context = settings.context
+        statement.may_spool = True
         statement.lock_timeout_ms = settings.timeouts_ms[guc.LOCK_TIMEOUT]
         statement.session = self._session_facts()
         statement.isolation = self._level_of(command)

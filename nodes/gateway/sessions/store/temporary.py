@@ -32,7 +32,8 @@ class TempSchema:
     async def claim(self, interrupts: Interrupts) -> None:
         """Puts a new name into the session's context, unless it has one. Raises StoreError."""
         if self._lock is None:
-            name, holder = f"{temporary.ALIAS}{secrets.randbelow(10**18):018}", self._settings["session_authorization"]
+            name = f"{temporary.ALIAS}{secrets.randbelow(10**18):018}"
+            holder = self._settings["session_authorization"]
             lock = self._system.lock(temporary.lock_name(name), TTL_S, False, holder, self._on_lost)
             lock.on_poll = partial(_check, interrupts)
             interrupts.begin_request()

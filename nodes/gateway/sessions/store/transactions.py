@@ -337,7 +337,8 @@ class Transactions:
             if is_read_only:
                 raise NotSupported("READ ONLY after a query or a savepoint: say it at the start of the transaction")
             raise sql_error("25001", "transaction read-write mode must be set before any query")
-        block.is_read_only, block.has_mode = is_read_only or self._must_only_read(), True
+        block.is_read_only = is_read_only or self._must_only_read()
+        block.has_mode = True
 
     def use_historical_snapshot(self) -> None:
         """Makes the block read-only, after a setting has chosen its snapshot."""
@@ -410,7 +411,8 @@ class Transactions:
                 await self.locks.release(is_xact=True)
 
     def roll_back(self) -> None:
-        block, self.block = self.block, None
+        block = self.block
+        self.block = None
         if block is not None:
             block.savepoints.clear()  # an error or a cursor may still refer to the block
             self.settings.restore(block.settings)

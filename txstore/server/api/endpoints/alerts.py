@@ -66,7 +66,8 @@ class AlertsView(StoreView):
     @endpoint("alerts", "List the alerts")
     def get(self, request: Request, query: AlertQuery) -> Alerts:
         rows = models.Alert.objects.filter(state=query.state) if query.state else models.Alert.objects.open()
-        rows, muter = rows.filter(id__lt=query.after or fields.MAX_BIGINT), Muter(timezone.now())
+        rows = rows.filter(id__lt=query.after or fields.MAX_BIGINT)
+        muter = Muter(timezone.now())
         found = [Alert.of(row, muter) for row in rows[: query.limit + 1]]
         return Alerts.of(request.path, query, found, lambda alert: alert.id)
 

@@ -123,6 +123,7 @@ class LeaderView(StoreView):
 
     @endpoint("transfer_leader", "Make a node the leader of a group", errors=(504,))
     def put(self, request: Request, group: GroupName, body: Leader) -> Leadership:
-        user, timeout = request.user.get_username(), body.timeout_ms / 1000
+        user = request.user.get_username()
+        timeout = body.timeout_ms / 1000
         leadership = run_in_worker(audit.transfer_leader, [group, body.node], user, "REST", timeout)
         return fields.copy_fields(leadership, Leadership)

@@ -118,10 +118,13 @@ def readyz(request: HttpRequest) -> HttpResponse:
     The page needs no token, so it leaves out names, addresses and errors."""
     try:
         found = verdict(poll := collect.status())
-        is_serving, state = is_ready(found, poll) and follower.is_filled() and not replica.has_stale_users, found.state
+        is_serving = is_ready(found, poll) and follower.is_filled() and not replica.has_stale_users
+        state = found.state
         checks = {name: each.state for name, each in found.checks.items() if each.is_enabled or any(each.reasons())}
     except (DatabaseError, InterfaceError):
-        is_serving, state, checks = False, FAIL, {"database": FAIL}
+        is_serving = False
+        state = FAIL
+        checks = {"database": FAIL}
     lines = [
         f"{state}\t{'ready' if is_serving else 'not ready'}",
         *(f"{each}\t{check}" for check, each in checks.items()),

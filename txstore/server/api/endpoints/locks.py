@@ -23,7 +23,8 @@ LockText = Annotated[str, matching(f"[ -~]{{1,{MAX_NAME_BYTES}}}", f"1 to {MAX_N
 TtlMs = Annotated[int, Meta(ge=int(MIN_TTL_S * 1000), le=int(MAX_TTL_S * 1000)), doc("How long the lease lasts.")]
 MAX_WAITING = 4  # of one user, because each has one of the threads that the holder needs too
 
-_waiters, _waiters_lock = Counter[int](), threading.Lock()
+_waiters = Counter[int]()
+_waiters_lock = threading.Lock()
 
 
 class Renewal(Input):
@@ -77,7 +78,8 @@ class LocksView(StoreView):
 
     @endpoint("take_lease", "Take a named lock", errors=(409,), examples=examples.LOCKS)
     def post(self, request: Request, body: LockRequest) -> Lease:
-        cluster, holder = store.on_behalf_of(request.user), body.holder or request.user.get_username()[:70]
+        cluster = store.on_behalf_of(request.user)
+        holder = body.holder or request.user.get_username()[:70]
         with _waiting(request.user.pk) if body.wait_ms else nullcontext():
             lease = cluster.take_lease(body.name, body.ttl_ms / 1000, body.shared, holder, body.wait_ms / 1000)
         return Lease(lease.id, str(lease.token), body.ttl_ms)

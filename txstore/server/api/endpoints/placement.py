@@ -137,7 +137,8 @@ class MovesView(StoreView):
 
     @endpoint("move_replica", "Move a replica to another node", errors=(504,))
     def post(self, request: Request, group: GroupName, body: MoveOrder) -> Placement:
-        user, arguments = request.user.get_username(), [group, body.source, body.target]
+        user = request.user.get_username()
+        arguments = [group, body.source, body.target]
         return Placement.of(run_in_worker(audit.move_replica, arguments, user, "REST", body.timeout_ms / 1000))
 
 
@@ -151,6 +152,7 @@ class BalancerView(StoreView):
     @endpoint("configure_balancer", "Change the balancer's settings, or pause or resume it", errors=(504,))
     def post(self, request: Request, body: BalancerChanges) -> BalancerSettings:
         changes = {name: value for name, value in asdict(body).items() if value is not None}
-        user, timeout = request.user.get_username(), changes.pop("timeout_ms") / 1000
+        user = request.user.get_username()
+        timeout = changes.pop("timeout_ms") / 1000
         view = run_in_worker(audit.configure_balancer, [changes], user, "REST", timeout)
         return copy_fields(view.settings, BalancerSettings)

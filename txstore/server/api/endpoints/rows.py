@@ -35,7 +35,9 @@ from txstore.server.roles.admission import READ_SOME
 TYPES = {CSV: "text/csv", JSON_LINES: "application/x-ndjson", PARQUET: "application/vnd.apache.parquet"}
 FORMAT_OF = {kind: format for format, kind in TYPES.items()}
 MAX_INLINE_LINES = 1_000  # the web server itself reads a short file with up to this many
-READERS, WAIT_S = 2, 10.0  # this many processes read files at once, and a request waits this long for its turn
+# this many processes read files at once, and a request waits this long for its turn
+READERS = 2
+WAIT_S = 10.0
 
 TableName = Annotated[fields.Name, Meta(title="table")]
 Cursor = Annotated[str, matching(pages.CURSOR, "the cursor of an earlier page"), Meta(max_length=100_000)]
@@ -72,7 +74,8 @@ class QueriesView(StoreView):
         read = requests.Request([Statement(body.sql, body.params).checked(0)], body.timeout_ms, as_of=body.as_of)
         cluster = store.on_behalf_of(request.user, query.dbname)
         reply = cluster.submit(pages.page_request(read, body.page_rows, body.cursor or ""))
-        result, cursor = result_to_json(reply.results[0]), pages.next_cursor(read, reply)
+        result = result_to_json(reply.results[0])
+        cursor = pages.next_cursor(read, reply)
         return ResultPage(result, fields.timestamp(reply.ts), cursor or None)
 
 
@@ -109,10 +112,13 @@ class RowsView(StoreView):
 
     @endpoint("unload", "Get one page of a table's rows as a file", errors=(409, 413))
     def get(self, request: Request, name: TableName, query: UnloadQuery) -> Rows:
-        cluster, seconds, file = store.on_behalf_of(request.user, query.dbname), query.timeout_ms / 1000, io.BytesIO()
+        cluster = store.on_behalf_of(request.user, query.dbname)
+        seconds = query.timeout_ms / 1000
+        file = io.BytesIO()
         described = cluster.query(DESCRIBE, [name], seconds, pages.snapshot_of(query.cursor) or query.as_of or NOW)
         layout = TableLayout(name, described)
-        sql, rows = layout.select_sql(query.format), min(query.page_rows, layout.page_rows)
+        sql = layout.select_sql(query.format)
+        rows = min(query.page_rows, layout.page_rows)
         page = cluster.page(sql, (), query.cursor, rows, seconds, described.session_token)
         with closing(formats.writer(query.format, layout, file)) as writer:
             writer.add(page[:])
@@ -125,7 +131,8 @@ class RowsView(StoreView):
     @endpoint("load", "Insert the rows of a file in one transaction", errors=(409, 422, 504))
     def post(self, request: Request, name: TableName, query: LoadQuery, body: Rows, key: str) -> Loaded:
         records = _records(request.user.pk, FORMAT_OF[body.media_type], body.data)
-        cluster, seconds = store.on_behalf_of(request.user, query.dbname), query.timeout_ms / 1000
+        cluster = store.on_behalf_of(request.user, query.dbname)
+        seconds = query.timeout_ms / 1000
         return Loaded(cluster.load(name, records, batch_rows=0, timeout=seconds, idempotency_key=key))
 
 

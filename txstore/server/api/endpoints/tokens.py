@@ -56,7 +56,8 @@ class Tokens(Page[Token]):
 
 
 class TokensView(StoreView):
-    required_permissions, throttle_scope = {}, throttles.TOKENS
+    required_permissions = {}
+    throttle_scope = throttles.TOKENS
 
     @endpoint("tokens", "List your tokens that have not expired; a superuser sees everybody's")
     def get(self, request: Request, query: PageQuery) -> Tokens:
@@ -70,7 +71,8 @@ class TokensView(StoreView):
 
 
 class TokenView(StoreView):
-    required_permissions, throttle_scope = {}, throttles.TOKENS
+    required_permissions = {}
+    throttle_scope = throttles.TOKENS
 
     @endpoint("token", "Show a token without its secret")
     def get(self, request: Request, id: TokenId) -> Token:

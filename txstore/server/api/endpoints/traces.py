@@ -70,7 +70,8 @@ class Decision(Struct):
 
     @classmethod
     def of(cls, decision: requests.DecisionInfo) -> Self:
-        held_by, voters = _names(decision.held_by), _names(decision.members)
+        held_by = _names(decision.held_by)
+        voters = _names(decision.members)
         commit_ts = timestamp(decision.commit_ts)
         return fields.copy_fields(decision, cls, commit_ts=commit_ts, held_by=held_by, members=voters)
 
@@ -155,7 +156,8 @@ class TraceView(StoreView):
     @endpoint("trace", "Show the steps of a transaction", errors=(504,))
     def get(self, request: Request, id: IdOrKey) -> Trace:
         trace = store.on_behalf_of(request.user).trace(read_id(id))
-        status, steps = trace.status and TxnStatusReply.of(trace.status), [Step.of(step) for step in trace.steps]
+        status = trace.status and TxnStatusReply.of(trace.status)
+        steps = [Step.of(step) for step in trace.steps]
         transaction = trace.transaction and RecentTransaction.of(trace.transaction)
         return Trace(trace.id, status, transaction, steps, **_coverage(trace))
 

@@ -32,7 +32,8 @@ from txstore.server.roles.admission import READ_SOME, WRITE_SOME, is_admitted
 from txstore.server.tracing.databases import in_callers_trace
 
 MAX_STATEMENTS = 1_000
-ONE_SHOT, INTERACTIVE = "one-shot", "interactive"
+ONE_SHOT = "one-shot"
+INTERACTIVE = "interactive"
 WITHOUT_DATABASE = {"properties": {"statements": {"items": {"not": {"required": ["database"]}}}}}
 WITH_LISTED_PARAMS = {"dependentSchemas": {"database": {"properties": {"params": {"type": "array"}}}}}
 PAST = 'a time with its offset, an age such as "-5s" (ms, s, m or h), or a timestamp from a reply, as a text'
@@ -206,7 +207,9 @@ class TransactionsView(StoreView):
 
 def _run(request: Request, body: OneShot, key: str, dbname: str) -> Reply:
     """Runs a one-shot transaction. It is read-only if the user may not write."""
-    store_request, databases, may_write = body.request(key), body.databases(), request.user.has_perm(WRITE)
+    store_request = body.request(key)
+    databases = body.databases()
+    may_write = request.user.has_perm(WRITE)
     if any(databases) and not request.user.has_perm(READ):  # no privilege covers other databases
         raise Forbidden(denial_message(request, READ))
     may_write = may_write or (not any(databases) and is_admitted(request.user, WRITE_SOME, asks=False))
@@ -217,7 +220,8 @@ def _run(request: Request, body: OneShot, key: str, dbname: str) -> Reply:
             with in_callers_trace(request.META):
                 branch = transact(request.user, store_request, databases, dbname)
             return msgspec.structs.replace(Reply.of(branch.reply), results=branch.in_order())
-        cluster, store_request.conditions = store.on_behalf_of(request.user, dbname), conditions_of(body.fence)
+        cluster = store.on_behalf_of(request.user, dbname)
+        store_request.conditions = conditions_of(body.fence)
         return Reply.of(cluster.submit(store_request) if may_write else _read(cluster, store_request))
     except BadRequest as error:
         if may_write or error.info.sqlstate != "25006":

@@ -98,7 +98,8 @@ def _demo_lock(data_dir: DataDir) -> Iterator[None]:
 def _connected(data_dir: DataDir, clients: int) -> Iterator[Cluster]:
     """Yields a client once every group has a leader. Raises CommandError if that takes too long."""
     try:
-        addresses, secret = data_dir.node_addresses(), data_dir.cluster_secret()
+        addresses = data_dir.node_addresses()
+        secret = data_dir.cluster_secret()
         data_dir.topology()
     except (OSError, DataDirError) as error:
         raise CommandError(f"{data_dir.path} is not the data directory of a cluster: {error}", returncode=2) from error

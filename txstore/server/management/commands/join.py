@@ -40,7 +40,8 @@ class Command(HostCommand):
 
     def _request(self, token: JoinToken, host: Host, timeout_s: float) -> setup.JoinResponse:
         """Waits for the other host, which may still be starting."""
-        deadline, has_waited = time.monotonic() + timeout_s, False
+        deadline = time.monotonic() + timeout_s
+        has_waited = False
         while True:
             try:
                 return setup.request_join(token, host)

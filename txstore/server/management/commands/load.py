@@ -51,7 +51,8 @@ class Command(BaseCommand):
                 self._committed = rows
                 show(rows, source.tell() / size if size else None)
 
-            skip, batch_rows = self._committed, options["batch_rows"]
+            skip = self._committed
+            batch_rows = options["batch_rows"]
             cluster = store.cluster().in_database(options["database"])
             cluster.load(table, source, options["format"], skip, batch_rows, progress, TIMEOUT_S, key)
 

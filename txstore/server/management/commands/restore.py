@@ -33,7 +33,8 @@ class Command(BaseCommand):
 
     def add_arguments(self, parser: CommandParser) -> None:
         bulk.add_backup_arguments(parser)
-        point, mode = parser.add_mutually_exclusive_group(), parser.add_mutually_exclusive_group()
+        point = parser.add_mutually_exclusive_group()
+        mode = parser.add_mutually_exclusive_group()
         point.add_argument("--time", type=_timestamp, default=0, help="such as 2026-11-27T18:00:00Z (default: the end)")
         point.add_argument("--before", type=_transaction, metavar="ID", help="stop just before this transaction")
         parser.add_argument("--table", default="", help="only this table, by the name that it had then")
@@ -75,7 +76,9 @@ class Command(BaseCommand):
 
 
 def _target(new_name: str, options: dict[str, Any]) -> Target:
-    ts, before, table = options["time"], options["before"] or "", options["table"]
+    ts = options["time"]
+    before = options["before"] or ""
+    table = options["table"]
     if options["list"] and (before or new_name or options["database"]):
         raise CommandError("--list takes none of --before, --as and --database. Nothing was done.", returncode=2)
     if not options["list"] and (bool(table or options["database"]) != bool(new_name) or options["since"]):
@@ -84,7 +87,8 @@ def _target(new_name: str, options: dict[str, Any]) -> Target:
             returncode=2,
         )
     if before.isdecimal():
-        ts, before = max(1, int(before) - 1), ""
+        ts = max(1, int(before) - 1)
+        before = ""
     return Target(ts, before, table, options["cluster"], options["database"])
 
 

@@ -28,7 +28,8 @@ class Command(BaseCommand):
         if len(pairs) % 2:
             raise CommandError("Name a file after each table. Nothing was written.", returncode=2)
         for table, file in zip(pairs[::2], pairs[1::2], strict=True):
-            target, start = sys.stdout.buffer if file == "-" else file, time.monotonic()
+            target = sys.stdout.buffer if file == "-" else file
+            start = time.monotonic()
             try:
                 with progress_bar(table) as show:
                     cluster = store.cluster().in_database(database)
